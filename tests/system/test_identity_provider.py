@@ -78,6 +78,7 @@ async def test_token_has_the_permissions_of_its_groups_until_they_are_revoked(
         assert await get_status(client, provider.token("shop")) == 401
 
 
+@pytest.mark.nightly
 @pytest.mark.expected_errors("Service Unavailable: /admin/v2/identity")
 async def test_keys_rotate_and_forged_tokens_cannot_flood_the_provider(provider: IdentityProvider) -> None:
     old = provider.token("shop")
@@ -101,6 +102,7 @@ async def test_keys_rotate_and_forged_tokens_cannot_flood_the_provider(provider:
         assert await get_status(client, old) == 401
 
 
+@pytest.mark.nightly
 async def test_anonymous_client_can_start_only_so_many_logins(provider: IdentityProvider) -> None:
     async with http_client(provider) as client:
         foreign = await client.get("/oidc/login", headers={"Sec-Fetch-Site": "cross-site"})

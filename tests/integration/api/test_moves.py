@@ -118,6 +118,7 @@ async def test_sdk_keeps_its_keys_and_its_transaction(cluster: Cluster) -> None:
     assert texts[-1] == f"Moved from {old.url} to {new.url} by an operator"
 
 
+@pytest.mark.nightly
 def test_classic_clients_follow_a_hand_back(processes: ProcessFactory) -> None:
     topic, old, new = start_cluster(processes, NO_TIMEOUTS)
     kinds = [getattr(pulsar.ConsumerType, name) for name in ("Exclusive", "Failover", "Shared", "KeyShared")]
@@ -257,6 +258,7 @@ def test_only_the_topics_sessions_close_and_receipts_come_first(cluster: Cluster
     assert read_all(topic) == ["a", "b"]
 
 
+@pytest.mark.nightly
 def test_classic_member_leaves_and_v5_producer_follows_but_v5_member_prevents_a_move(
     cluster: Cluster,
 ) -> None:

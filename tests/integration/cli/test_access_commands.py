@@ -57,6 +57,7 @@ def test_issue_use_and_revoke_token(command: Command) -> None:
     ]
 
 
+@pytest.mark.nightly
 def test_revoke_external_token(command: Command) -> None:
     signed = authorization.sign({"sub": "admin", "jti": "of-others"})
     assert command("--token", signed, "tokens", "list").status == 0
@@ -79,6 +80,7 @@ def test_token_goes_to_stdout_or_private_file(command: Command, tmp_path: Path) 
     assert command("--token", path.read_text().strip(), "topics", "list", "public/default").status == 0
 
 
+@pytest.mark.nightly
 def test_rotate_token_file(command: Command, tmp_path: Path) -> None:
     """A caller can rotate the token that it is using."""
     path = tmp_path / "admin-token"
@@ -92,6 +94,7 @@ def test_rotate_token_file(command: Command, tmp_path: Path) -> None:
     assert [file.name for file in tmp_path.iterdir()] == [path.name]
 
 
+@pytest.mark.nightly
 def test_rotation_keeps_the_lifetime(command: Command, tmp_path: Path) -> None:
     path = tmp_path / "token"
     path.write_text(issue_aged_token("app", left_seconds=-1).token)
@@ -108,6 +111,7 @@ def test_rotation_keeps_the_lifetime(command: Command, tmp_path: Path) -> None:
     assert "Pass --ttl" in command("tokens", "rotate", str(path)).err
 
 
+@pytest.mark.nightly
 def test_tokens_are_named_before_their_issuer_is_changed(
     command: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +132,7 @@ def test_tokens_are_named_before_their_issuer_is_changed(
     assert command("--token", issued.token, "permissions", "whoami").status == 4
 
 
+@pytest.mark.nightly
 def test_rotate_leaves_invalid_file_unchanged(command: Command, tmp_path: Path) -> None:
     for content in ("", "no token", "a.b.c", "a.bnVsbA.c"):
         path = tmp_path / "notes"
@@ -136,6 +141,7 @@ def test_rotate_leaves_invalid_file_unchanged(command: Command, tmp_path: Path) 
         assert path.read_text() == content
 
 
+@pytest.mark.nightly
 def test_failed_issue_leaves_no_file(command: Command, tmp_path: Path) -> None:
     path = tmp_path / "token"
     assert command("tokens", "issue", "no/role", "--file", str(path)).status == 1
@@ -154,6 +160,7 @@ def test_grant_and_revoke_in_each_scope(command: Command) -> None:
     assert (absent.status, absent.error["code"]) == (1, "tenant_not_found")
 
 
+@pytest.mark.nightly
 def test_metrics_grant_on_the_installation(command: Command) -> None:
     assert command("permissions", "grant", "/", "prometheus", "metrics").status == 0
     assert command("-o", "json", "permissions", "list", "/").body == {"prometheus": ["metrics"]}
@@ -161,6 +168,7 @@ def test_metrics_grant_on_the_installation(command: Command) -> None:
     assert command("-o", "json", "permissions", "list", "/").body == {}
 
 
+@pytest.mark.nightly
 def test_subscription_is_given_to_roles(command: Command) -> None:
     target = ("given", "-s", "billing")
     assert command("topics", "create", "given").status == 0
@@ -170,6 +178,7 @@ def test_subscription_is_given_to_roles(command: Command) -> None:
     assert command("-o", "json", "subscriptions", "get", *target).body["roles"] == ["c"]
 
 
+@pytest.mark.nightly
 def test_tenant_lifecycle(command: Command) -> None:
     assert command("tenants", "create", "acme", "-r", "boss").status == 0
     assert command("tenants", "list").out.splitlines() == ["acme", "public", "system"]
@@ -186,6 +195,7 @@ def test_tenant_lifecycle(command: Command) -> None:
     assert "acme" not in command("tenants", "list").out
 
 
+@pytest.mark.nightly
 def test_audit_filters(command: Command) -> None:
     command("topics", "create", "public/default/audited")
     command("topics", "create", "public/default/audited")
@@ -197,6 +207,7 @@ def test_audit_filters(command: Command) -> None:
     assert topic in command("audit", "list", "--action", "topic.create").out
 
 
+@pytest.mark.nightly
 def test_audit_export_reads_all_pages(command: Command, tmp_path: Path) -> None:
     events = 1_005
     grants = [("permissions", "grant", "public", f"role-{n % 3}", "consume") for n in range(3)]
@@ -225,6 +236,7 @@ def test_audit_tokens_and_nodes_require_superuser(command: Command) -> None:
         assert (rejected.status, rejected.error["code"], rejected.out) == (4, "forbidden", "")
 
 
+@pytest.mark.nightly
 def test_single_sign_on_user_is_listed_with_name_and_effective_rights(command: Command) -> None:
     def list_rights() -> tuple[bool, list[str]]:
         (user,) = command("-o", "json", "users", "list", "--search", "Grace").body

@@ -44,6 +44,7 @@ def test_attach_use_and_detach(
     assert command("pulsar", "list").body == []
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_versions_are_listed_and_the_upgrade_can_be_confirmed(
     command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str
@@ -56,6 +57,7 @@ def test_versions_are_listed_and_the_upgrade_can_be_confirmed(
         assert command("-o", "json", "pulsar", "get", "prod").body["brokersUpgraded"] is is_confirmed
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_oauth2_secret_and_certificate_are_read_from_files(
     command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str, tmp_path: Path
@@ -83,6 +85,7 @@ def test_oauth2_secret_and_certificate_are_read_from_files(
     assert "the issuer cannot be reached" in refusal.error["reason"]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_classic_topics_are_shown_and_a_namesake_warns_on_deletion(
     command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str
@@ -103,6 +106,7 @@ def test_classic_topics_are_shown_and_a_namesake_warns_on_deletion(
     assert "A classic topic has the same name" in command("topics", "delete", topic, "--yes").err
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_update_neither_takes_a_typo_nor_drops_a_namespace_unasked(
     command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str

@@ -13,6 +13,7 @@ from tests.support.scaling import record_history
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly
 def test_inspect_split_and_consume(transactional_db: None, command: Command) -> None:
     def run(line: str) -> Result:
         result = command(*line.split())

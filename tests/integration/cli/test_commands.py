@@ -34,6 +34,7 @@ def topic(command: Command) -> str:
     return name
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_shell_completion(shell: str) -> None:
@@ -55,6 +56,7 @@ def test_shell_completion(shell: str) -> None:
     assert "topics" in printed[1]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_console_script_is_installed() -> None:
     version = subprocess.run([SCRIPT, "--version"], capture_output=True, text=True, timeout=60, check=True)
@@ -171,6 +173,7 @@ def test_server_errors_map_to_exit_statuses(command: Command, topic: str) -> Non
     assert (unreachable.status, unreachable.error["code"]) == (3, "unreachable")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
@@ -309,6 +312,7 @@ def test_produce_file_and_consume(
     assert left.body["msgBacklog"] == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_produce_shows_progress_on_terminal(command: Command, topic: str, tmp_path: Path) -> None:
     source = tmp_path / "lines"
@@ -348,7 +352,7 @@ def test_json_lines_carry_keys_and_properties(command: Command, topic: str, tmp_
     assert (rejected.status, "line 2" in rejected.err) == (2, True)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ["stream", "queue", "checkpoint"])
 def test_each_consumer_type_reads_messages_once(command: Command, topic: str, kind: str) -> None:
     command("produce", topic, "-m", "a", "-m", "b", "-k", "k")
@@ -368,6 +372,7 @@ def test_unacknowledged_message_is_redelivered(command: Command, topic: str) -> 
         assert read.out.endswith("a\n")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_watch_shows_split(
     command: Command, topic: str, live_node: LiveNode, celery_worker_process: ManagedProcess
@@ -404,6 +409,7 @@ def test_split_merge_and_rebucket(
     assert [each["kind"] for each in listed.body][-2:] == ["MERGE", "SPLIT"]
 
 
+@pytest.mark.nightly
 def test_namespace_lifecycle(command: Command) -> None:
     assert command("namespaces", "create", "public/cli").status == 0
     assert command("retention", "set", "public/cli", "--time", "7d").status == 0

@@ -61,6 +61,7 @@ def test_file_is_planned_applied_and_exported(
         assert command("config", "export", NAMESPACE, "--grants").out == exported
 
 
+@pytest.mark.nightly
 def test_recipe_for_ci(
     command: Command, live_node: LiveNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,7 @@ def test_invalid_date_is_usage_error(offline_command: Command, name: str, option
     assert repr(value) in result.error["reason"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("name", "option"), DATE_OPTIONS)
 def test_server_rejects_future_date(command: Command, name: str, option: str) -> None:
     today = datetime.now(UTC).date()
@@ -34,6 +35,7 @@ def test_server_rejects_future_date(command: Command, name: str, option: str) ->
     assert fields.items() <= result.error["fields"].items()
 
 
+@pytest.mark.nightly
 def test_day_without_load_is_explained(command: Command) -> None:
     job_id = jobs.start_job(kind=JobKind.POLICY_REPLAY, options={}, actor="beat").job_id
     jobs.claim_job(job_id=job_id, runner="a")
@@ -42,6 +44,7 @@ def test_day_without_load_is_explained(command: Command) -> None:
     assert "Nothing was replayed. Choose another day with --day." in command("jobs", "watch", str(job_id)).err
 
 
+@pytest.mark.nightly
 def test_today_is_accepted(command: Command) -> None:
     today = str(datetime.now(UTC).date())
     started = command("-o", "json", "jobs", "compact", "--before", today, "--no-wait")

@@ -65,6 +65,7 @@ def test_deeply_nested_line_is_rejected(command: Command, tmp_path: Path) -> Non
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_line_near_recursion_limit_is_sent_or_rejected(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)

@@ -19,6 +19,7 @@ class Terminal(io.StringIO):
         return True
 
 
+@pytest.mark.nightly
 def test_writers_of_every_protocol_are_named(
     command: Command, live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

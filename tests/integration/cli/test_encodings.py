@@ -60,6 +60,7 @@ def test_only_one_line_ending_is_stripped(command: Command, tmp_path: Path) -> N
     assert [json.loads(line)["value"] for line in read.out.splitlines()] == list(lines.values())
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("line", "options"),
     [
@@ -85,6 +86,7 @@ def test_encoding_error_reports_line_number(
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_endless_line_is_rejected(command: Command) -> None:
     """The memory limit would kill a process that tried to read the entire line."""

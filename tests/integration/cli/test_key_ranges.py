@@ -47,6 +47,7 @@ def test_stuck_key_is_named_and_skipped(
         assert admin.get_subscription(TOPIC, "billing")["msgBacklog"] == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_job_that_waits_for_its_retry_is_not_lag(transactional_db: None, live_node: LiveNode) -> None:
     def is_lagging() -> bool:
@@ -69,6 +70,7 @@ def test_job_that_waits_for_its_retry_is_not_lag(transactional_db: None, live_no
             assert not is_lagging()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_blocked_key_is_listed_and_retried(
     transactional_db: None, command: Command, live_node: LiveNode

@@ -65,11 +65,13 @@ def test_previews_change_nothing(command: Command, topic: str) -> None:
     assert stale.error["code"] == "epoch_mismatch"
 
 
+@pytest.mark.nightly
 def test_explain_lists_the_obstacles_of_an_active_segment(command: Command, topic: str) -> None:
     (obstacle, *_) = _body(command, "segments", "explain", topic, "-s", "0")["obstacles"]
     assert obstacle["text"] in command("segments", "explain", topic, "-s", "0").out
 
 
+@pytest.mark.nightly
 def test_locate_key_before_and_after_split(
     command: Command, topic: str, celery_worker_process: ManagedProcess
 ) -> None:
@@ -91,6 +93,7 @@ def test_locate_key_before_and_after_split(
     assert _body(command, "segments", "list-pruned", topic) == []
 
 
+@pytest.mark.nightly
 def test_segment_stats_and_loads(command: Command, topic: str) -> None:
     command("produce", topic, "-m", "a", "-k", "key")
     segment = str(_body(command, "topics", "locate", topic, "key")["segment"]["segmentId"])
@@ -111,12 +114,14 @@ def test_segment_stats_and_loads(command: Command, topic: str) -> None:
     assert _body(command, "topics", "load-history", topic, "--last", "10min") == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("scheme", ["", "topic://", "persistent://"])
 def test_migrate_requires_a_cluster(command: Command, topic: str, scheme: str) -> None:
     rejected = command("-o", "json", "topics", "migrate", f"{scheme}{topic}-old")
     assert (rejected.status, rejected.error["code"]) == (1, "pulsar_not_configured")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "schemes", ["persistent://topic://", "persistent://persistent://", "topic://persistent://"]
 )
@@ -125,6 +130,7 @@ def test_name_with_two_schemes_is_rejected(command: Command, topic: str, schemes
     assert rejected.status == 2
 
 
+@pytest.mark.nightly
 def test_retry_aborted_operation(command: Command, topic: str) -> None:
     started = _body(command, "segments", "split", topic, "-s", "0", "--no-wait")["operationId"]
     assert _body(command, "operations", "abort", topic, started)["outcome"] == "ABORTED"
@@ -135,6 +141,7 @@ def test_retry_aborted_operation(command: Command, topic: str) -> None:
     assert _body(command, "operations", "list", topic, "--unfinished") == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("value", ["NaN", "Infinity", "-Infinity", "1e400", "many", ""])
 @pytest.mark.parametrize(
     "argv",
@@ -156,6 +163,7 @@ def test_non_numeric_threshold_is_rejected(
     assert "[malformed_policy]" in rejected.err
 
 
+@pytest.mark.nightly
 def test_simulate_a_policy_and_search_activity(transactional_db: None, command: Command) -> None:
     assert command("topics", "create", "simulated").status == 0
     assert _body(command, "autoscale", "simulate", "simulated") == {}
@@ -170,6 +178,7 @@ def test_simulate_a_policy_and_search_activity(transactional_db: None, command: 
     assert preview["policy"]["maxSegments"] == 9
 
 
+@pytest.mark.nightly
 def test_topic_and_namespace_policies(command: Command, topic: str) -> None:
     namespace = "public/default"
     assert command("autoscale", "set-policy", namespace, "maxSegments=9").status == 0
@@ -189,6 +198,7 @@ def test_topic_and_namespace_policies(command: Command, topic: str) -> None:
     assert _body(command, "namespaces", "get", namespace)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "change",
     [
@@ -209,6 +219,7 @@ def test_stale_expected_epoch_is_rejected(command: Command, topic: str, change: 
     assert _body(command, "topics", "get-metadata", topic) == before
 
 
+@pytest.mark.nightly
 def test_expected_epoch_is_rejected_for_namespace(offline_command: Command) -> None:
     rejected = offline_command(
         "--token", "t", "autoscale", "remove-policy", "public/default", "--expected-epoch", "1"
@@ -216,6 +227,7 @@ def test_expected_epoch_is_rejected_for_namespace(offline_command: Command) -> N
     assert rejected.status == 2
 
 
+@pytest.mark.nightly
 def test_set_and_filter_by_properties(command: Command, topic: str) -> None:
     assert command("topics", "properties", "set", topic, "team=sales", "tier=1").status == 0
     assert _body(command, "topics", "properties", "get", topic) == {"team": "sales", "tier": "1"}
@@ -229,6 +241,7 @@ def test_set_and_filter_by_properties(command: Command, topic: str) -> None:
     assert _body(command, "topics", "properties", "get", topic) == {}
 
 
+@pytest.mark.nightly
 def test_node_commands(command: Command, topic: str) -> None:
     command("produce", topic, "-m", "a")
     node = _body(command, "nodes", "list")[0]
@@ -240,6 +253,7 @@ def test_node_commands(command: Command, topic: str) -> None:
     assert "scalable_node_ready" in command("nodes", "metrics").out
 
 
+@pytest.mark.nightly
 def test_watch_namespace(command: Command, live_node: LiveNode) -> None:
     command("namespaces", "create", "public/followed")
     command("topics", "create", "public/followed/a", "-p", "team=sales")
@@ -297,6 +311,7 @@ def test_consume_fails_if_no_topic_is_readable(
         assert (rejected.status, rejected.out, rejected.error["code"]) == (1, "", "read_only")
 
 
+@pytest.mark.nightly
 def test_consume_reports_failed_topic_on_exit(command: Command) -> None:
     """One topic already has a subscription of a different type."""
     command("namespaces", "create", "public/mixed")

@@ -1,8 +1,11 @@
 """The `limits` commands."""
 
+import pytest
+
 from tests.support.cli import Command
 
 
+@pytest.mark.nightly
 def test_set_show_and_restore_limits(command: Command) -> None:
     def read() -> dict[str, int | None]:
         found = command("-o", "json", "limits", "get", "public").body["limits"]

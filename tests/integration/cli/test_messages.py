@@ -220,6 +220,7 @@ def test_guide_works(command: Command, live_node: LiveNode, tmp_path: Path) -> N
     assert "orders-copy: 9" in output
 
 
+@pytest.mark.nightly
 def test_policy_and_stats_output(command: Command) -> None:
     command("topics", "create", TOPIC)
     command("autoscale", "set-policy", TOPIC, "maxSegments=8")
@@ -284,6 +285,7 @@ def test_export_and_import_keep_schemas(command: Command, live_node: LiveNode, t
     assert "line 1 needs schema version 0" in command("messages", "import", "bare", "-f", str(export)).err
 
 
+@pytest.mark.nightly
 def test_refused_search_reports_no_result(command: Command) -> None:
     command("topics", "create", TOPIC)
 
@@ -294,6 +296,7 @@ def test_refused_search_reports_no_result(command: Command) -> None:
     assert "Found" not in result.err
 
 
+@pytest.mark.nightly
 def test_search_trace_and_resend(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
     command("topics", "create", TOPIC, "-s", "1")
     command("subscriptions", "create", TOPIC, "-s", "billing", "--type", "queue")

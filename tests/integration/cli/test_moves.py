@@ -1,5 +1,7 @@
 """A superuser moves a topic with the CLI, or with Pulsar's `unload`."""
 
+import pytest
+
 from scalable.client import Admin
 from tests.support import plain_http
 from tests.support.cli import Command, Result
@@ -8,6 +10,7 @@ from tests.support.processes import ProcessFactory, token
 TOPIC = "public/default/orders"
 
 
+@pytest.mark.nightly
 def test_move_by_url_by_id_and_by_unloading(processes: ProcessFactory, offline_command: Command) -> None:
     def move(*options: str, role: str = "admin") -> Result:
         connection = ("--url", first.url, "--token", token(role), "--output", "json")

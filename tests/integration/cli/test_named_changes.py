@@ -38,6 +38,7 @@ def test_properties_are_merged_unless_replaced(command: Command, admin: Admin) -
         assert result.body["properties"] == admin.get_properties(TOPIC) == expected
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("target", [TOPIC, "public/default"])
 def test_policy_is_merged_unless_replaced(command: Command, admin: Admin, target: str) -> None:
     for line, expected in {
@@ -56,6 +57,7 @@ def test_policy_is_merged_unless_replaced(command: Command, admin: Admin, target
     assert command(*tried, "--replace").body["policy"]["maxSegments"] == 64
 
 
+@pytest.mark.nightly
 def test_preview_and_windows_keep_what_they_do_not_name(command: Command, admin: Admin) -> None:
     window = ("autoscale", "set-schedule", TOPIC, "sale", "--at", "2999-01-01T08:00", "--duration", "1h")
     command(*window, "--min-segments", "2", "--time-zone", "Europe/Berlin")
@@ -152,6 +154,7 @@ def test_resume_refuses_a_name_that_has_no_checksum(command: Command, admin: Adm
     assert list_values(admin) == ["a"]
 
 
+@pytest.mark.nightly
 def test_field_that_the_profile_ignores_is_marked(command: Command, admin: Admin) -> None:
     ignored = command("autoscale", "set-policy", TOPIC, "mergeMsgRateInThreshold=5")
     assert "mergeMsgRateInThreshold is ignored. Merges follow mergeTargetShare" in ignored.err

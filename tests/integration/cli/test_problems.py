@@ -11,6 +11,7 @@ pytestmark = pytest.mark.usefixtures("transactional_db")
 TOPIC = "public/default/orders"
 
 
+@pytest.mark.nightly
 def test_silence_a_problem_and_look_back_at_it(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     runs = Runs(monkeypatch)
     command("topics", "create", TOPIC)
@@ -31,6 +32,7 @@ def test_silence_a_problem_and_look_back_at_it(command: Command, monkeypatch: py
     assert "Lag set to 5 seconds" in command("history", "changes", "public/default").out
 
 
+@pytest.mark.nightly
 def test_set_the_lag_threshold_of_a_subscription(command: Command) -> None:
     billing = ("--subscription", "billing")
     command("topics", "create", TOPIC)

@@ -344,6 +344,7 @@ def test_export_has_only_the_copies_for_all_subscriptions(command, options, expo
     assert len(command("consume", str(JOBS), "--idle", "0.2s").out.splitlines()) == exported
 
 
+@pytest.mark.nightly
 def test_redrive_by_reason_leaves_the_other_dead_letters(command: Command) -> None:
     for key in range(7):
         fail(key, "KeyError: 'price'" if key % 2 else f"TimeoutError: order {key}")

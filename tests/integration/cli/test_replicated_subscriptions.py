@@ -23,6 +23,7 @@ CONSUMERS: dict[str, Any] = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_consumers_receive_only_what_the_peer_has_not_acknowledged(live_node: LiveNode) -> None:
     url, token, keys = live_node.url, live_node.admin_token, [str(number) for number in range(300)]
@@ -50,6 +51,7 @@ def test_consumers_receive_only_what_the_peer_has_not_acknowledged(live_node: Li
         assert [admin.get_subscription(TOPIC, name)["msgBacklog"] for name in ("stream", "queue")] == [0, 0]
 
 
+@pytest.mark.nightly
 def test_commands(command: Command, tmp_path: Path) -> None:
     def is_replicated() -> bool:
         return bool(

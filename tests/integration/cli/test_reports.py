@@ -36,6 +36,7 @@ def test_commands_read_the_latest_report_unless_given_a_day(command: Command) ->
     assert not command("reports", "topics").err
 
 
+@pytest.mark.nightly
 def test_capacity_commands_show_and_export_the_report(command: Command, tmp_path: Path) -> None:
     assert "no capacity report" in command("reports", "outlook").err
     days = list_days(3, age_days=5)
@@ -58,6 +59,7 @@ def test_capacity_commands_show_and_export_the_report(command: Command, tmp_path
         assert f'"{cell}"' in (tmp_path / "report.csv").read_text()
 
 
+@pytest.mark.nightly
 def test_report_with_a_skipped_file_is_incomplete_everywhere(command: Command) -> None:
     store_report(date(2025, 3, 5), topic_day(ORDERS, create_topic(ORDERS)), unreadable=["a.parquet"])
     for name in ("list", "topics"):
@@ -72,6 +74,7 @@ def test_report_with_a_skipped_file_is_incomplete_everywhere(command: Command) -
         assert "is incomplete" in command("jobs", *arguments).err
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("end", ["stopped", "replaced", "expired"])
 def test_day_on_which_a_node_crashed_is_incomplete(command: Command, end: str) -> None:
     node_id, url = uuid4(), "http://old.test"

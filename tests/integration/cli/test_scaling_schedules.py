@@ -1,5 +1,7 @@
 """The `autoscale` commands for schedules."""
 
+import pytest
+
 from tests.support.cli import Command
 
 TOPIC = "public/default/orders"
@@ -26,6 +28,7 @@ def test_set_replace_and_remove_a_schedule(transactional_db: None, command: Comm
     assert command("-o", "json", "autoscale", "get-policy", TOPIC).body == {"maxSegments": 8}
 
 
+@pytest.mark.nightly
 def test_window_keeps_the_minimums_that_a_command_leaves_out(transactional_db, command):
     command("topics", "create", TOPIC)
     for subscription in ("billing", "audit"):

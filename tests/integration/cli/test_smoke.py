@@ -34,12 +34,14 @@ def test_missing_load_reporter_is_named(owner: Command) -> None:
     assert 'The step "measure the load with Spark" failed' in result.err
 
 
+@pytest.mark.nightly
 def test_wrong_token_fails_the_first_step(command: Command) -> None:
     result = command("--token", "wrong", "cluster", "smoke-test")
     assert result.status == 1
     assert 'The step "connect" failed' in result.err
 
 
+@pytest.mark.nightly
 def test_node_without_valkey_fails(offline_command: Command, processes: ProcessFactory) -> None:
     node = processes.node(REDIS_URL="redis://127.0.0.1:1/0")
     result = offline_command("--url", node.url, "--token", node.admin_token, "cluster", "smoke-test")
@@ -47,6 +49,7 @@ def test_node_without_valkey_fails(offline_command: Command, processes: ProcessF
     assert "REDIS_URL" in result.err
 
 
+@pytest.mark.nightly
 def test_sigterm_cleans_up(owner: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     create_namespace = Admin.create_namespace
 

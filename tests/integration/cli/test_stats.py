@@ -8,6 +8,7 @@ from tests.support.cli import Command
 TOPIC = "public/default/orders"
 
 
+@pytest.mark.nightly
 def test_stats_cover_topic_namespace_and_cluster(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC, "--segments", "3")
     command("subscriptions", "create", TOPIC, "-s", "billing")
@@ -66,6 +67,7 @@ def test_rate_limit_is_listed_until_it_is_removed(transactional_db: None, comman
     assert "limited" not in command("subscriptions", "list", TOPIC).err
 
 
+@pytest.mark.nightly
 def test_thresholds_are_inherited_and_removed_one_by_one(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC)
     command("settings", "set", "public/default", "lagThreshold", "5min")

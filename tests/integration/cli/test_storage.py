@@ -1,8 +1,11 @@
 """The `storage` command."""
 
+import pytest
+
 from tests.support.cli import Command
 
 
+@pytest.mark.nightly
 def test_most_specific_policy_applies(command: Command) -> None:
     topic = "public/default/stored"
     command("topics", "create", topic)

@@ -24,6 +24,7 @@ def _run(argv: str, redirection: str, setting: str = "") -> subprocess.Completed
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("redirection", [">&-", ">/dev/full"])
 def test_unwritable_stdout_is_reported(redirection: str) -> None:
     done = _run("-o json --help", redirection)
@@ -33,6 +34,7 @@ def test_unwritable_stdout_is_reported(redirection: str) -> None:
     assert "Traceback" not in plain.stderr
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "what", ["topics delete a/b/c", "subscriptions delete a/b/c -s s", "namespaces delete a/b"]
 )
@@ -51,10 +53,12 @@ def test_unwritable_stderr_keeps_exit_status(redirection: str, encoding: str) ->
     assert _run("-o json --help", f">/dev/full {redirection}", named).returncode == 1
 
 
+@pytest.mark.nightly
 def test_closed_streams_keep_exit_status() -> None:
     assert _run("topics list public/default", "<&- >&- 2>&-").returncode == 3
 
 
+@pytest.mark.nightly
 def test_help_is_as_wide_as_the_terminal() -> None:
     terminal, side = os.openpty()
     termios.tcsetwinsize(side, (40, 120))
@@ -83,6 +87,7 @@ def _as_superuser(node: LiveNode) -> dict[str, str]:
     return {**OFFLINE, "SCALABLE_URL": node.url, "SCALABLE_TOKEN": node.admin_token}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("what", ["namespaces watch public/default", "topics watch public/default/full"])
 def test_watch_exits_when_stdout_is_full(live_node: LiveNode, what: str) -> None:
     with Admin(live_node.url, live_node.admin_token) as admin:
@@ -101,6 +106,7 @@ def test_watch_exits_when_stdout_is_full(live_node: LiveNode, what: str) -> None
     assert (done.returncode, json.loads(done.stderr)["code"]) == (1, "failed")
 
 
+@pytest.mark.nightly
 def test_namespace_watch_exits_on_broken_pipe(live_node: LiveNode) -> None:
     """Like `namespaces watch ... | head -1`, which exits on the next change."""
     argv = [sys.executable, "-m", "scalable.cli", "-o", "json", "namespaces", "watch", "public/default"]
@@ -123,6 +129,7 @@ def test_namespace_watch_exits_on_broken_pipe(live_node: LiveNode) -> None:
         assert process.stderr.read() == b"", "A broken pipe must be silent."
 
 
+@pytest.mark.nightly
 def test_read_error_is_not_reported_as_output_error() -> None:
     done = _run("-o json produce public/default/t --file /proc/self/mem", "")
     error = json.loads(done.stderr)
@@ -169,6 +176,7 @@ def test_ignored_sigint_stays_ignored() -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.nightly
 def test_connection_error_hints_at_url_and_tls() -> None:
     done = _run("-o json topics list public/default", "")
     hint = json.loads(done.stderr)["hint"]

@@ -42,6 +42,7 @@ def publish_over_binary(node: LiveNode, token: TokenFile, sent: list[object], st
 PUBLISHERS = {"rest": publish_over_rest, "websocket": publish_over_websocket, "binary": publish_over_binary}
 
 
+@pytest.mark.nightly
 def test_rotation_fails_no_publish(live_node: LiveNode, command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)
     for role in PUBLISHERS:

@@ -8,6 +8,7 @@ NAMESPACE = "public/default"
 OPTIONS = {"storageQuota": "--storage", "messageTtl": "--message-ttl"}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("setting", "text"),
     [("storageQuota", "10GiB"), ("storageQuota", "10GB"), ("messageTtl", "6min"), ("messageTtl", "14 days")],

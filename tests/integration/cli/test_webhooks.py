@@ -21,6 +21,7 @@ def has_received(receiver: Receiver, count: int) -> bool:
     return len(receiver.requests) >= count
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_manage_a_webhook_that_reports_a_problem(command: Command, tmp_path: Path) -> None:
     with receive_webhooks() as receiver:
@@ -58,6 +59,7 @@ def test_manage_a_webhook_that_reports_a_problem(command: Command, tmp_path: Pat
     assert "No webhooks" in command("webhooks", "list").err
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_webhook_of_a_team_needs_its_origin(command: Command, tmp_path: Path) -> None:
     name = "public/default/ops"

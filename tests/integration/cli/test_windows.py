@@ -72,6 +72,7 @@ def test_text_survives_files_and_pipes(tmp_path: Path) -> None:
     assert [row["value"] for row in csv.DictReader(io.StringIO(exported.decode()))] == ["München", "北京"]
 
 
+@pytest.mark.nightly
 def test_schema_keeps_its_characters(admin: Admin, tmp_path: Path) -> None:
     schema = record("Order") | {"fields": [{"name": "city", "type": "string", "default": "München"}]}
     source = tmp_path / "order.avsc"
@@ -82,6 +83,7 @@ def test_schema_keeps_its_characters(admin: Admin, tmp_path: Path) -> None:
     assert json.loads(admin.get_schema(TOPIC)["data"]) == schema
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("celery_worker_process")
 def test_smoke_test_passes() -> None:
     assert b"ok  clean up" in run(CLI, "cluster", "smoke-test", "--no-spark")

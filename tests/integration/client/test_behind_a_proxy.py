@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from uvicorn import Config
 
 from scalable.client import Admin, AsyncTopologyWatch, ServiceAddress
@@ -46,6 +47,7 @@ class PrefixProxy(TcpProxy):
             await self._arrived.wait()
 
 
+@pytest.mark.nightly
 async def test_idle_watch_stays_connected(processes: ProcessFactory) -> None:
     node = processes.node(UVICORN_WS_PING_INTERVAL="0.2")
     await run_sync(create, NAME)

@@ -126,6 +126,7 @@ def busy_consumer(
         yield consumer
 
 
+@pytest.mark.nightly
 def test_busy_consumer_does_not_wait_for_the_event_loop(busy_consumer: StreamConsumer) -> None:
     (thread,) = (thread for thread in loop_threads() if thread.users)
     is_blocked, may_continue = threading.Event(), threading.Event()
@@ -177,6 +178,7 @@ def test_pause_withdraws_the_offered_message(busy_consumer: StreamConsumer, admi
     assert busy_consumer.receive(60).value == b"1"
 
 
+@pytest.mark.nightly
 def test_failed_start_leaks_no_thread(live_node: LiveNode) -> None:
     before = set(loop_threads())
     with pytest.raises(TopicNotFound):
@@ -237,6 +239,7 @@ def test_failed_producer_says_that_it_has_stopped(live_node: LiveNode, admin: Ad
         producer.close()
 
 
+@pytest.mark.nightly
 def test_clients_share_one_thread_and_outlive_each_other(live_node: LiveNode, topic: str) -> None:
     url, token, before = live_node.url, live_node.admin_token, set(loop_threads())
     with StreamConsumer(url, topic, "s", token) as consumer:
@@ -249,6 +252,7 @@ def test_clients_share_one_thread_and_outlive_each_other(live_node: LiveNode, to
         assert [consumer.receive(60).value for _ in range(2)] == [b"first", b"second"]
 
 
+@pytest.mark.nightly
 def test_blocked_callback_stalls_no_client(live_node: LiveNode, topic: str) -> None:
     url, token = live_node.url, live_node.admin_token
     may_return, finished = threading.Event(), threading.Event()
@@ -297,6 +301,7 @@ def test_log_handler_can_use_a_producer(live_node: LiveNode, admin: Admin, topic
                 doomed.close()
 
 
+@pytest.mark.nightly
 def test_calls_work_under_freezegun_as_documented(live_node: LiveNode, topic: str) -> None:
     url, token = live_node.url, live_node.admin_token
     with (

@@ -53,7 +53,7 @@ WATCHES: dict[str, WatchFactory] = {
 }
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", WATCHES)
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
 async def test_callback_error_stops_watch(
@@ -78,6 +78,7 @@ CONSUMERS: dict[str, Callable[[LiveNode, str], Any]] = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", CONSUMERS)
 async def test_callback_error_stops_consumer(live_node: LiveNode, topic: str, kind: str) -> None:
     callback = FailingCallback(ERRORS[0])

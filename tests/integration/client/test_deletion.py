@@ -79,6 +79,7 @@ def test_dead_letters_wait_for_a_deleted_dead_letter_topic(
             assert inspector.receive(WAIT_SECONDS).value == b"poison"
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [client.AsyncMultiTopicStreamConsumer, client.AsyncMultiTopicQueueConsumer])
 async def test_multi_topic_consumer_does_not_recreate_subscription_after_another_error(
@@ -101,12 +102,14 @@ async def test_multi_topic_consumer_does_not_recreate_subscription_after_another
     assert admin.list_subscriptions(topic) == []
 
 
+@pytest.mark.nightly
 def test_migrate_does_not_recreate_the_default_namespace(admin: Admin) -> None:
     admin.delete_namespace("public/default")
     call_command("migrate", verbosity=0)
     assert admin.list_namespaces("public") == []
 
 
+@pytest.mark.nightly
 def test_default_retention_is_one_day(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_RETENTION_SECONDS="")  # Undo the sandbox's setting.
     with Admin(node.url, node.admin_token) as admin:

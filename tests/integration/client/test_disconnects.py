@@ -257,6 +257,7 @@ def test_late_transaction_cannot_commit(live_node: LiveNode, admin: Admin, kind:
         assert admin.get_subscription(topic.name, kind)["msgBacklog"] == 1
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("sub_type", ["EXCLUSIVE", "FAILOVER", "SHARED", "KEY_SHARED"])
 def test_late_transaction_of_a_pulsar_client_cannot_commit(
     live_node: LiveNode, admin: Admin, settings: Settings, sub_type: str
@@ -289,6 +290,7 @@ def test_late_transaction_of_a_pulsar_client_cannot_commit(
         assert admin.get_subscription(topic.name, subscription)["msgBacklog"] == 1
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("consumer_class", "concurrency"),
     [(AsyncStreamConsumer, 1), (AsyncStreamConsumer, 4), (AsyncQueueConsumer, 1)],
@@ -364,6 +366,7 @@ def test_checkpoint_member_hands_over_and_cannot_commit(live_node: LiveNode, adm
             assert healthy.receive(timeout_seconds=TIMEOUT_SECONDS).value == b"0"
 
 
+@pytest.mark.nightly
 def test_v5_stream_consumer_is_dropped_and_can_join_again(live_node: LiveNode, admin: Admin) -> None:
     topic, subscription = make_topic(segments=1), v5_consumers.SUBSCRIPTION
     admin.create_subscription(topic.name, subscription)
@@ -397,6 +400,7 @@ def test_v5_stream_consumer_is_dropped_and_can_join_again(live_node: LiveNode, a
         assert receive_first(client) != session_ms
 
 
+@pytest.mark.nightly
 def test_v5_queue_consumer_is_closed_and_its_messages_move(live_node: LiveNode, admin: Admin) -> None:
     topic, subscription = make_topic(segments=1), v5_consumers.SUBSCRIPTION
     store(topic, range(3))
@@ -420,6 +424,7 @@ def test_v5_queue_consumer_is_closed_and_its_messages_move(live_node: LiveNode, 
         healthy.take(commands.Deliver)
 
 
+@pytest.mark.nightly
 def test_command_line_disconnects_and_starts_a_successor(
     live_node: LiveNode, admin: Admin, command: Command
 ) -> None:

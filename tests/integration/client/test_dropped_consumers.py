@@ -96,6 +96,7 @@ def test_open_transaction_can_still_commit(live_node: LiveNode, admin: Admin, to
     assert values == {b"0", b"1", b"2"} - {acknowledged.value}
 
 
+@pytest.mark.nightly
 def test_closed_consumer_does_not_warn(live_node: LiveNode, topic: str) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

@@ -61,6 +61,7 @@ async def test_refused_calls_store_and_end_nothing(live_node: LiveNode, admin: A
     assert [record.value for record in stored_records(admin, topic)] == [b"accepted"]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ["stream", "queue", "checkpoint", "multi-topic"])
 async def test_refused_calls_take_no_message(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
@@ -90,6 +91,7 @@ async def test_refused_calls_take_no_message(
         assert {first.value, second.value} == {b"0", b"1"}
 
 
+@pytest.mark.nightly
 def test_client_refuses_a_later_loop_of_the_same_thread(live_node: LiveNode, topic: str) -> None:
     watch = AsyncTopologyWatch(ServiceAddress(live_node.url, live_node.admin_token), topic)
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as home:

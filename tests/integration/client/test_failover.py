@@ -63,6 +63,7 @@ def nodes(processes: ProcessFactory) -> list[LiveNode]:
     return started
 
 
+@pytest.mark.nightly
 def test_admin_fails_over(live_node: LiveNode, topic: str) -> None:
     dead = f"http://127.0.0.1:{free_port()}"
     with Admin([dead, live_node.url], live_node.admin_token) as admin:
@@ -237,6 +238,7 @@ async def wait_for_segments(consumer: AsyncStreamConsumer, count: int) -> None:
     await eventually(check)
 
 
+@pytest.mark.nightly
 async def test_redirect_to_leader_logs_no_warning(
     nodes: list[LiveNode], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -248,6 +250,7 @@ async def test_redirect_to_leader_logs_no_warning(
         assert [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING] == []
 
 
+@pytest.mark.nightly
 async def test_consumer_continues_without_leader(processes: ProcessFactory) -> None:
     """The dead leader's one-hour lease prevents the other node from taking over."""
     leader = processes.node(**{**QUICK_FAILOVER, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
@@ -285,6 +288,7 @@ class StallingProxy(TcpProxy):
             self.stall_seconds = 0.0
 
 
+@pytest.mark.nightly
 async def test_client_reconnects_after_its_hello_came_too_late(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_SOCKET_HELLO_SECONDS="0.5")
     with Admin(node.url, node.admin_token) as admin:

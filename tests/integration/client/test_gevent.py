@@ -95,6 +95,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.nightly
 def test_pending_message_stays_with_the_parent_and_survives_sigterm(admin: Admin) -> None:
     command = [sys.executable, "-c", FORK_AND_TERMINATE]
     result = subprocess.run(

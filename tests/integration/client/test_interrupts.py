@@ -74,6 +74,7 @@ async def test_interrupted_serializer_and_cancellation_take_nothing(
             assert [each.value for each in await consumer.receive_batch(9, WAIT_SECONDS)] == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.nightly
 def test_slow_serializer_decodes_each_message_once(live_node: LiveNode, topic: str) -> None:
     decoded = []
 
@@ -119,6 +120,7 @@ class InterruptedFinalizer:
         signal.default_int_handler(signal.SIGINT, None)
 
 
+@pytest.mark.nightly
 def test_interrupt_during_a_garbage_collection_is_not_lost(live_node: LiveNode, topic: str) -> None:
     garbage = [InterruptedFinalizer()]
 

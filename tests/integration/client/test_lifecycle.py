@@ -33,7 +33,7 @@ CLIENTS: dict[str, Make] = {
 }
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", CLIENTS)
 async def test_client_cannot_be_restarted(live_node: LiveNode, topic: str, kind: str) -> None:
     client = CLIENTS[kind](live_node.url, topic, live_node.admin_token)

@@ -75,6 +75,7 @@ def test_publish_limit_slows_producers_and_requests_and_loses_nothing(
     assert [each.value for each in messages if each.key == "other"] == [b"burst"] * MESSAGES + [b"retried"]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_consumer_that_takes_the_last_connection_can_read(
     live_node: LiveNode, admin: Admin, topic: str
@@ -85,6 +86,7 @@ def test_consumer_that_takes_the_last_connection_can_read(
         assert consumer.receive(timeout_seconds=60).value == b"stored"
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_v5_consumer_that_takes_the_last_connection_can_read(
     live_node: LiveNode, admin: Admin, topic: str

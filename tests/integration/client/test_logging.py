@@ -73,6 +73,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_handler_publishes_all_levels(live_node: LiveNode, admin: Admin, topic: str, program: str) -> None:

@@ -37,6 +37,7 @@ def limited_node(processes: ProcessFactory) -> LiveNode:
     return node
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "kind",
     [AsyncStreamConsumer, AsyncQueueConsumer, AsyncCheckpointConsumer],
@@ -57,6 +58,7 @@ async def test_prefetch_is_capped_at_node_permits(limited_node: LiveNode, kind: 
     assert sorted(keys) == sorted(map(str, range(MESSAGES)))
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("key_bytes", [10, 60_000])
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 async def test_oversized_message_fails_without_stopping_producer(
@@ -73,6 +75,7 @@ async def test_oversized_message_fails_without_stopping_producer(
             await producer.send("next", b"")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("text", ["x", "ж", "語", "\N{GRINNING FACE}", ""], ids=ascii)
 async def test_batches_with_multibyte_text_fit_frames(limited_node: LiveNode, text: str) -> None:
     """Sizes are counted in encoded bytes, including the length prefixes of empty strings."""

@@ -152,6 +152,7 @@ async def test_idle_worker_takes_the_keys_behind_a_long_job(
     assert (journal.numbers, len(started)) == (filled(400, 200), 1)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_joins_and_leaves_repeat_nothing_on_an_exclusive_subscription(
     live_node: LiveNode, admin: Admin, topic: str
@@ -218,6 +219,7 @@ async def test_failing_keys_wait_without_a_division_until_they_are_skipped(
     assert journal.numbers["key-0"] == [2_000]
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("little_room")
 @pytest.mark.parametrize("kind", ["stream", pytest.param("multi-topic", marks=pytest.mark.slow)])
 async def test_busy_failing_keys_block_only_themselves(
@@ -233,6 +235,7 @@ async def test_busy_failing_keys_block_only_themselves(
     assert journal.numbers == filled(800, 20)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_slow_key_blocks_only_itself(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 4_000, keys=2)
@@ -280,6 +283,7 @@ async def test_seek_replays_a_failing_key_in_order(live_node: LiveNode, admin: A
     assert (journal.numbers, backlog(admin, topic)) == (filled(20, 2), 0)
 
 
+@pytest.mark.nightly
 async def test_retries_leave_time_for_other_keys(live_node: LiveNode, topic: str) -> None:
     await publish(live_node, topic, [(None, "")] * 10)
     await fill(live_node, topic, 0, 300)
@@ -294,6 +298,7 @@ async def test_retries_leave_time_for_other_keys(live_node: LiveNode, topic: str
     assert journal.failures[None] < 300
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("little_room")
 @pytest.mark.parametrize("key", [None, "stuck"])
 async def test_failures_fill_no_memory_on_an_exclusive_subscription(
@@ -376,6 +381,7 @@ async def test_key_continues_after_a_dead_letter_that_can_be_traced_and_redriven
     assert admin.get_subscription(topic, "keeper")["msgBacklog"] == 3
 
 
+@pytest.mark.nightly
 async def test_blocked_key_passes_the_redrive_of_another_subscription(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -433,6 +439,7 @@ async def test_acknowledgements_of_a_handler_cover_no_other_message(
     assert (journal.numbers, backlog(admin, topic)) == ({"slow": [0, 1], "quick": [2, 3, 4]}, 0)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("style", ["async", "blocking", "flushed", "joined", "refused"])
 async def test_abort_disturbs_no_other_key(live_node: LiveNode, admin: Admin, topic: str, style: str) -> None:
     keys = ["slow", "bad", "a", "b", "c"]

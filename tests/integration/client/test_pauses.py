@@ -102,6 +102,7 @@ def test_no_kind_of_consumer_receives_during_a_pause(live_node: LiveNode, admin:
     assert received == {kind: [b"before", b"during", LAST] for kind in received}
 
 
+@pytest.mark.nightly
 def test_pause_reaches_new_nodes_and_ends_by_itself_without_notifications(
     processes: ProcessFactory, settings: Settings
 ) -> None:
@@ -171,6 +172,7 @@ async def test_running_messages_finish_and_retries_wait(
     assert sorted(calls) == [0, 0, 1]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [pulsar.ConsumerType.KeyShared, pulsar.ConsumerType.Shared], ids=str)
 def test_pulsar_client_gets_no_redelivery_and_can_be_reset(
     live_node: LiveNode, admin: Admin, kind: pulsar.ConsumerType
@@ -200,6 +202,7 @@ def test_pulsar_client_gets_no_redelivery_and_can_be_reset(
         assert classic.process([consumer], 2) == [0, 1]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "queue"])
 async def test_pauses_under_traffic_lose_repeat_and_reorder_nothing(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
@@ -267,6 +270,7 @@ def test_blocking_consumers_hold_back_prefetched_messages(live_node: LiveNode, a
         assert {message.deliveries for message in check(queue, "queue")} == {1}
 
 
+@pytest.mark.nightly
 async def test_reconnect_and_skip_during_a_pause_need_no_notifications(
     processes: ProcessFactory, settings: Settings
 ) -> None:
@@ -336,6 +340,7 @@ async def test_paused_worker_hands_over_its_queued_messages(
         assert [number for number in started if number % 10 == key] == list(range(key, 100, 10))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("consumer_class", [AsyncMultiTopicStreamConsumer, AsyncMultiTopicQueueConsumer])
 async def test_other_topics_of_a_consumer_go_on(
     live_node: LiveNode, admin: Admin, consumer_class: Any
@@ -358,6 +363,7 @@ async def test_other_topics_of_a_consumer_go_on(
         assert (await consumer.receive(TIMEOUT_SECONDS)).value == b"1"
 
 
+@pytest.mark.nightly
 def test_preview_counts_the_messages_of_clients_that_cannot_be_told(
     live_node: LiveNode, admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:

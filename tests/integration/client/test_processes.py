@@ -107,7 +107,7 @@ def run(script: str, node: LiveNode, topic: str) -> subprocess.CompletedProcess[
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90, check=False)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_submitted_message_is_stored(live_node: LiveNode, admin: Admin, topic: str, ending: str) -> None:
     script, status = ENDINGS[ending]
@@ -118,6 +118,7 @@ def test_submitted_message_is_stored(live_node: LiveNode, admin: Admin, topic: s
     assert "outside the main thread" not in result.stderr
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["blocking", "lambda: asyncio.run(unclosed())"])
 def test_missing_sigterm_handler_is_reported_once(live_node: LiveNode, topic: str, target: str) -> None:

@@ -49,6 +49,7 @@ def test_batch_that_several_segments_reject_raises_once(live_node: LiveNode, adm
             producer.flush()
 
 
+@pytest.mark.nightly
 def test_consumers_prevent_expiry(live_node: LiveNode, admin: Admin, topic: str) -> None:
     url, token = live_node.url, live_node.admin_token
     long_ago = datetime(2020, 1, 1, tzinfo=UTC)

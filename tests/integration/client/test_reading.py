@@ -52,6 +52,7 @@ def test_planner_and_subscription_wait_for_the_slowest_slice(admin: Admin, strea
         stream.poll(progress)
 
 
+@pytest.mark.nightly
 def test_watermark_follows_the_clock_only_on_request_and_never_passes_it(
     admin: Admin, stream: Stream
 ) -> None:
@@ -86,6 +87,7 @@ def test_load_up_to_the_present_moves_the_watermark_when_its_producer_closes(
     assert read_step(stream, progress).watermark_ms == now_ms - 600_000
 
 
+@pytest.mark.nightly
 def test_only_old_events_wait_for_the_send_delay(admin: Admin, stream: Stream) -> None:
     stream = replace(stream, max_delay_ms=600_000, max_send_delay_ms=200)
     publish(admin, 700_000)

@@ -59,6 +59,7 @@ def test_receive_takes_nothing(topic: str) -> None:
     assert [message.value for message in [first, *others]] == [0, 1, 2, 3]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_avro_does_not_take_the_limit_for_bad_data(topic: str) -> None:
     serializer = Serializer.avro('["null", "long", "string"]')
@@ -84,6 +85,7 @@ def raise_given(error: Exception, number: int, frame: object) -> None:
     raise error
 
 
+@pytest.mark.nightly
 def test_limit_is_recognized_whatever_its_handler_and_wrapper(topic: str) -> None:
     def encode(value: object) -> bytes:
         try:
@@ -98,6 +100,7 @@ def test_limit_is_recognized_whatever_its_handler_and_wrapper(topic: str) -> Non
                 producer.send("key", b"value")
 
 
+@pytest.mark.nightly
 def test_bad_data_is_reported_while_a_limit_is_handled(topic: str) -> None:
     fill(topic, 1)
     with (
@@ -115,6 +118,7 @@ def test_bad_data_is_reported_while_a_limit_is_handled(topic: str) -> None:
             pytest.fail("The limit has not expired.")
 
 
+@pytest.mark.nightly
 def test_limit_in_a_finalizer_is_not_lost(topic: str) -> None:
     class Garbage:
         def __del__(self) -> None:
@@ -171,6 +175,7 @@ def test_interrupted_end_of_a_block_leaves_no_open_transaction() -> None:
         expire_at_each_line(end_block, check, module="scalable.client.blocking.portal")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # Finalizers cover the first and the last lines.
 @pytest.mark.parametrize("create", [Producer, partial(QueueConsumer, subscription="s")])
@@ -186,6 +191,7 @@ def test_interrupted_start_leaves_no_client_behind(topic: str, create: Callable[
     client.close()
 
 
+@pytest.mark.nightly
 def test_token_supplier_of_admin(topic: str) -> None:
     def supply() -> str:
         expire()
@@ -195,6 +201,7 @@ def test_token_supplier_of_admin(topic: str) -> None:
         admin.get_topic(topic)
 
 
+@pytest.mark.nightly
 def test_admin_does_not_take_a_timeout_for_a_network_error() -> None:
     def accept_and_interrupt() -> socket.socket:
         connection, _ = server.accept()
@@ -216,6 +223,7 @@ def test_admin_does_not_take_a_timeout_for_a_network_error() -> None:
     assert raised.value is limit
 
 
+@pytest.mark.nightly
 def test_schema_decoder(admin: Admin, topic: str) -> None:
     version = admin.register_schema(topic, "STRING", "")
     decoder = SchemaDecoder(admin)

@@ -68,6 +68,7 @@ def test_supplier_that_never_worked_fails_the_start(live_node: LiveNode, topic: 
         Producer(live_node.url, topic, TokenFile(tmp_path / "missing"))
 
 
+@pytest.mark.nightly
 def test_admin_does_not_reuse_an_expired_token(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> None:
     supplied = iter([mint_token(role="first", ttl_seconds=600), mint_token(role="second")])
     with Admin(live_node.url, lambda: next(supplied)) as admin:

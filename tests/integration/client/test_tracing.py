@@ -103,6 +103,7 @@ def test_trace_continues_in_each_attempt_of_a_handler(
     assert (failed.status.status_code, succeeded.status.status_code) == (StatusCode.ERROR, StatusCode.UNSET)
 
 
+@pytest.mark.nightly
 async def test_batch_in_a_transaction_has_one_span(live_node: LiveNode, topic: str, traces: Traces) -> None:
     url, token = live_node.url, live_node.admin_token
     async with AsyncProducer(url, topic, token) as producer, AsyncTransactionClient(url, token) as client:
@@ -121,6 +122,7 @@ async def test_batch_in_a_transaction_has_one_span(live_node: LiveNode, topic: s
     ] * 10
 
 
+@pytest.mark.nightly
 def test_existing_context_and_full_properties_are_kept(
     live_node: LiveNode, topic: str, producer: Producer, traces: Traces
 ) -> None:
@@ -137,6 +139,7 @@ def test_existing_context_and_full_properties_are_kept(
     assert parent_id(traces.find("process")[0]) == request.get_span_context().span_id
 
 
+@pytest.mark.nightly
 def test_failed_send_ends_its_span(producer: Producer, traces: Traces) -> None:
     producer.send("k", "v")
     with pytest.raises(BatchInvalid):
@@ -158,6 +161,7 @@ with Producer(topic=sys.argv[1]) as producer:
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_nothing_is_imported_or_stored_without_a_provider(
     live_node: LiveNode, admin: Admin, topic: str

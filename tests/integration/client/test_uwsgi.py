@@ -96,6 +96,7 @@ def count_wakeups(pid: int) -> int:
     return sum(psutil.Process(thread_id).num_ctx_switches().voluntary for thread_id in thread_ids)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("threads", [pytest.param("1", marks=pytest.mark.nightly), "4"])
 def test_workers_are_replaced(start: Start, admin: Admin, threads: str) -> None:
     site = Site(start, "--master", "--processes", "2", "--threads", threads, "--max-requests", "2")
@@ -115,6 +116,7 @@ def test_workers_are_replaced(start: Start, admin: Admin, threads: str) -> None:
     assert "httpx" not in logged, "A thread of the master has held the handler's lock."
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [["--master"], pytest.param([], marks=pytest.mark.nightly)])
 def test_all_workers_start_after_a_submit(start: Start, admin: Admin, options: list[str]) -> None:
     site = Site(start, "--processes", "12", *options)

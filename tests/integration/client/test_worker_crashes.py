@@ -69,6 +69,7 @@ def dead_letters(admin: Admin, topic: str) -> set[tuple[object, str | None]]:
     return {(each["value"], each["properties"].get("failure-reason")) for each in letters}
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("consumer", "grace_seconds", "limit"),
     [
@@ -132,6 +133,7 @@ with Worker(AsyncStreamConsumer(**source), handle, time_limit_seconds=1):
     assert run(code) == (1, ["hang"])
 
 
+@pytest.mark.nightly
 def test_stuck_thread_is_reported_during_garbage_collection(
     live_node: LiveNode, topic: str, run: Run
 ) -> None:

@@ -110,6 +110,7 @@ async def test_cancelled_job_becomes_the_only_dead_letter(
     assert dead_letters(admin, topic) == [("hang", REASON)]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["queue", "stream"])
 async def test_stuck_thread_holds_only_its_own_work_until_it_ends(
@@ -129,6 +130,7 @@ async def test_stuck_thread_holds_only_its_own_work_until_it_ends(
         dead_letters(admin, topic)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "max_deliveries"), [("queue", 2), ("stream", 1), ("stream", None)])
 async def test_next_worker_leaves_only_a_stuck_message_waiting(
@@ -154,6 +156,7 @@ async def test_next_worker_leaves_only_a_stuck_message_waiting(
     assert (jobs.starts[b"hang"], backlog(admin, topic)) == (1, 1 if kind == "queue" else 2)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("handler", ["to_thread", "own_executor", "sync_to_async", "own_timeout"])
 async def test_retry_waits_for_the_thread_of_a_failed_async_handler(
@@ -199,6 +202,7 @@ async def test_next_worker_does_not_overlap_a_thread_that_outlasts_the_shutdown(
     assert jobs.starts[b"hang"] == 1
 
 
+@pytest.mark.nightly
 async def test_consumer_of_a_worker_refuses_to_extend_a_deadline(
     live_node: LiveNode, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -208,6 +212,7 @@ async def test_consumer_of_a_worker_refuses_to_extend_a_deadline(
         await eventually(lambda: "Call scalable.client.extend_deadline" in caplog.text)
 
 
+@pytest.mark.nightly
 async def test_handler_can_extend_its_time_limit(live_node: LiveNode, topic: str) -> None:
     await publish(live_node, topic, [(None, "extended"), (None, "ordinary")])
     cancelled, finished = asyncio.Event(), []
@@ -258,6 +263,7 @@ async def test_jobs_behind_a_long_one_go_to_another_worker_without_losing_an_att
     assert (jobs.starts.total(), backlog(admin, topic)) == (100, 0)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_slow_worker_serves_every_topic_and_segment(
     live_node: LiveNode, admin: Admin, topic: str
@@ -356,6 +362,7 @@ def test_process_exits_wherever_a_handler_hangs(
     assert (status, "HandlerStuck" in log) == (1, True), log
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_worker_in_an_async_django_test_keeps_the_transaction_of_the_test(
     live_node: LiveNode, topic: str, tmp_path: Path
@@ -373,6 +380,7 @@ with django.db.transaction.atomic():
     assert status == 0, log
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_handler_can_terminate_a_process_that_it_has_forked(
     live_node: LiveNode, topic: str, tmp_path: Path

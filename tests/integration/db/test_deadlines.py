@@ -83,6 +83,7 @@ async def test_statement_that_does_not_fit_the_buffers_is_given_up(database: Dat
         await run(connection.execute, "SELECT length(%s)", ["x" * 16_000_000])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_connection_is_given_up_if_new_ones_are_silent_too(database: Database) -> None:
     connection = await database.connect()

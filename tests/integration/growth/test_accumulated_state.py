@@ -140,6 +140,7 @@ def test_read_looks_up_a_schema_version_once_for_all_its_messages() -> None:
     assert {each.header.attributes.schema_version for each in browsed} == {0, 1, 999}
 
 
+@pytest.mark.nightly
 def test_permission_check_ignores_other_grants() -> None:
     def grant(numbers: range) -> AccessRules:
         execute(
@@ -162,6 +163,7 @@ def test_permission_check_ignores_other_grants() -> None:
     assert_flat([grant(range(1)), grant(range(1, 500))], check)
 
 
+@pytest.mark.nightly
 def test_audited_request_ignores_other_tokens_and_events() -> None:
     def create_and_list(name: str) -> None:
         assert rest.call("PUT", f"{NAMESPACE}/{name}").status_code == 204
@@ -181,6 +183,7 @@ def test_audited_request_ignores_other_tokens_and_events() -> None:
     assert min(count_work(partial(create_and_list, name))["examined_rows"] for name in "abc") < rows / 2
 
 
+@pytest.mark.nightly
 def test_recording_and_diagnosis_ignore_idle_tokens() -> None:
     def record_and_diagnose() -> None:
         token_use.used.note("1", "app")

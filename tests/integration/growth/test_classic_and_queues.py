@@ -123,6 +123,7 @@ def test_producer_gets_no_wrapped_id(client: Any) -> None:
     assert get_storage().count_messages(incarnations=[incarnation]) == {incarnation: 2}
 
 
+@pytest.mark.nightly
 def test_shared_consumer_reads_more_segments_than_a_socket_may_attach(client: Any) -> None:
     old = make_old_topic(segments=MAX_ATTACHED + 50, messages_per_segment=1)
     consumer = client.subscribe(
@@ -139,6 +140,7 @@ def test_seek_reopens_segments_that_a_shared_consumer_never_attached(client: Any
     assert Counter(contents(classic.receive(consumer, len(old.records)))) == Counter(history(old))
 
 
+@pytest.mark.nightly
 def test_v5_queue_consumer_subscribes_to_all_segments_at_once(live_node: LiveNode) -> None:
     old = make_old_topic(segments=500)
     segments = old.topic.layout.segments

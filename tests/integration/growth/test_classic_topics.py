@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 FEW_TOPICS, MANY_TOPICS = 20, 400
 
 
+@pytest.mark.nightly
 def test_polls_and_pages_do_not_grow_with_the_topics(monkeypatch: pytest.MonkeyPatch) -> None:
     pulsar, rest = SimulatedPulsar(monkeypatch), Rest()
     pulsar.brokers = ["pulsar:8080"]

@@ -82,6 +82,7 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
         assert_not_grown({"statements": few[name]}, {"statements": many[name]}, factor=1)
 
 
+@pytest.mark.nightly
 def test_explanation_takes_no_statement_per_segment() -> None:
     rest = Rest()
     assert_flat(

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.slow]
 CONFIG = "/admin/v2/namespaces/public/default/config"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("many_topics", [50, pytest.param(1_000, marks=pytest.mark.nightly)])
 def test_documents_take_no_statement_per_topic(many_topics: int) -> None:
     rest = Rest()

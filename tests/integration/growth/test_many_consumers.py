@@ -192,6 +192,7 @@ def make_group(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeGroup]:
     assert tail_cache.size_bytes == 0
 
 
+@pytest.mark.nightly
 def test_backlog_is_read_and_hashed_once(make_group: MakeGroup) -> None:
     groups = [make_group(2), make_group(64)]
     for group in groups:
@@ -200,6 +201,7 @@ def test_backlog_is_read_and_hashed_once(make_group: MakeGroup) -> None:
     assert_flat(groups, Group.catch_up, counts=["statements", "rows", "calls"], rounds=1)
 
 
+@pytest.mark.nightly
 def test_replicated_backlog_is_read_and_filtered_once(make_group: MakeGroup) -> None:
     groups = [make_group(2, replicated=True), make_group(16, replicated=True)]
     for group in groups:
@@ -208,6 +210,7 @@ def test_replicated_backlog_is_read_and_filtered_once(make_group: MakeGroup) -> 
     assert_flat(groups, Group.catch_up, counts=["rows", "calls"], factor=2, rounds=1)
 
 
+@pytest.mark.nightly
 def test_live_message_wakes_only_its_owner(make_group: MakeGroup) -> None:
     def send(group: Group) -> None:
         for _ in range(10):
@@ -217,6 +220,7 @@ def test_live_message_wakes_only_its_owner(make_group: MakeGroup) -> None:
     assert_flat([make_group(1), make_group(64)], send, counts=["statements", "calls"], factor=2)
 
 
+@pytest.mark.nightly
 def test_append_on_another_node_is_read_once(make_group: MakeGroup) -> None:
     def send(group: Group) -> None:
         group.store([1])
@@ -226,6 +230,7 @@ def test_append_on_another_node_is_read_once(make_group: MakeGroup) -> None:
     assert_flat([make_group(1), make_group(64)], send, counts=["statements", "rows"])
 
 
+@pytest.mark.nightly
 def test_ranges_without_messages_advance(make_group: MakeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "SKIPPED_SECONDS", 0)
     group = make_group(8)
@@ -234,6 +239,7 @@ def test_ranges_without_messages_advance(make_group: MakeGroup, monkeypatch: pyt
         group.run_until(lambda: all(each.position == group.end_offset for each in group.consumers))
 
 
+@pytest.mark.nightly
 def test_consumer_that_leaves_during_its_read_holds_up_nobody(make_group: MakeGroup) -> None:
     group = make_group(4)
     group.store([1] * 20)
@@ -244,6 +250,7 @@ def test_consumer_that_leaves_during_its_read_holds_up_nobody(make_group: MakeGr
     group.catch_up()
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("cache_bytes", [1, 8_000, 2**20])
 @pytest.mark.parametrize(("seed", "replicated"), [(0, False), (1, False), (2, True)])
 def test_consumers_at_any_pace_get_exactly_their_messages(

@@ -196,6 +196,7 @@ class OrderedWorker(Application):
         assert get_storage().backlogs(incarnation=self.topic.incarnation)[0].backlog == 1
 
 
+@pytest.mark.nightly
 def test_ordered_worker_ignores_finished_keys() -> None:
     worker = OrderedWorker()
     assert_flat_after(worker.finish, worker.retry, worker.handle_in_transaction, worker.poll, worker.observe)
@@ -252,6 +253,7 @@ class QueueWorker(Application):
         self.commit(transaction_id)
 
 
+@pytest.mark.nightly
 def test_queue_ignores_finished_jobs() -> None:
     worker = QueueWorker()
     assert_flat_after(worker.finish, worker.retry, worker.handle_in_transaction)
@@ -290,6 +292,7 @@ class Pipeline(Application):
         assert len(page.batches) == 1 + commits
 
 
+@pytest.mark.nightly
 def test_transactions_ignore_finished_ones() -> None:
     pipeline = Pipeline()
     commit, abort = partial(pipeline.transact, commits=True), partial(pipeline.transact, commits=False)

@@ -25,6 +25,7 @@ def preview(old, subscription):
     return plan_rate_limit(name=old.name, subscription=subscription, messages_per_second=1, subject=subject)
 
 
+@pytest.mark.nightly
 def test_preview_does_not_load_the_history():
     pair = [make_old_topic("young", segments=30), make_old_topic(segments=300)]
     for old in pair:
@@ -38,6 +39,7 @@ def test_preview_does_not_load_the_history():
         assert_flat(pair, partial(preview, subscription=name), counts=["statements", "rows", "calls"])
 
 
+@pytest.mark.nightly
 def test_preview_ignores_the_other_subscriptions():
     old = make_old_topic(segments=100)
 

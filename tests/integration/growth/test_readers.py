@@ -62,6 +62,7 @@ class Job:
         return extents
 
 
+@pytest.mark.nightly
 def test_publishing_ignores_history() -> None:
     def send(old: OldTopic) -> None:
         store = partial(publish, name=old.name, messages=[NewMessage(Record("key", b"value"))])
@@ -109,6 +110,7 @@ def test_job_tells_finished_segments_from_pruned_ones(admin: Admin) -> None:
     assert pruned_id not in job.reached.positions
 
 
+@pytest.mark.nightly
 def test_planning_a_replay_is_linear() -> None:
     def make_extents(count: int) -> TopicExtents:
         segments = grow_layout(Layout.initial(16, 0), segments=count).segments
@@ -127,6 +129,7 @@ def test_planning_a_replay_is_linear() -> None:
     assert_flat([make_extents(100), make_extents(1_000)], plan, counts=["calls"], factor=15, rounds=1)
 
 
+@pytest.mark.nightly
 def test_v5_lookup_and_schema_check_of_a_segment_do_not_load_the_history() -> None:
     def look_up(old: OldTopic) -> None:
         placement = watch.place_active_segments(incarnation=old.topic.incarnation)

@@ -18,6 +18,7 @@ def count_ranges_in_memory() -> int:
     return sum(type(each) is OwnedRange for each in gc.get_objects())
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_replay_releases_the_drained_ranges(live_node: LiveNode) -> None:
     """The client keeps a range until the node has confirmed that its reader is gone."""

@@ -59,6 +59,7 @@ def assert_linear(pair: list[OldTopic], action: Callable[[OldTopic], object]) ->
     assert large["calls"] <= LINEAR * small["calls"]
 
 
+@pytest.mark.nightly
 def test_topic_with_many_sealed_cursors_is_measured_less_often(
     pair: list[OldTopic], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -71,6 +72,7 @@ def test_topic_with_many_sealed_cursors_is_measured_less_often(
     assert due == [{small}, {small}, {small, large}]
 
 
+@pytest.mark.nightly
 def test_stats_of_a_subscription_that_is_far_behind_are_linear(rest: Rest, pair: list[OldTopic]) -> None:
     def read(old: OldTopic) -> None:
         for resource in "stats/summary", "backlogs", "subscriptions/s":
@@ -80,6 +82,7 @@ def test_stats_of_a_subscription_that_is_far_behind_are_linear(rest: Rest, pair:
     assert_linear(pair, read)
 
 
+@pytest.mark.nightly
 def test_usage_takes_no_statement_per_topic_or_segment() -> None:
     def record_and_read() -> None:
         usage_history.record_usage()
@@ -139,6 +142,7 @@ def test_sweep_prunes_a_long_history_in_linear_work(rest: Rest, pair: list[OldTo
         assert Topic.objects.get(pk=incarnation).sealed_segments == 0
 
 
+@pytest.mark.nightly
 def test_eviction_and_deletion_take_no_statement_per_segment(
     rest: Rest, pair: list[OldTopic], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +170,7 @@ def exceed_quota(rest: Rest, old: OldTopic, quota: str) -> int:
     return size_bytes
 
 
+@pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("quota", ["storageBytes", "backlogBytes"])
 def test_eviction_measures_the_topic_without_a_lock(
@@ -203,6 +208,7 @@ def test_concurrent_evictions_make_space_once(
     assert limit_bytes / 2 < quotas.measure_topic(old.topic.incarnation).storage_bytes < limit_bytes
 
 
+@pytest.mark.nightly
 def test_history_does_not_stop_merging_under_the_recommended_profile() -> None:
     layout = grow_layout(Layout.initial(ACTIVE_SEGMENTS, 0), segments=5_000)
     loads = {each.segment_id: LoadRecord(SegmentRates(), 0) for each in layout.active}

@@ -189,6 +189,7 @@ def look_up_entries(topic: TopicRecord) -> None:
     assert catalog.find_local_ends(topic.incarnation, {0: maxsize}, max_batches=10)[0] < maxsize
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_column_statistics", [True, False])
 def test_lookups_do_not_read_the_whole_log(has_column_statistics: bool) -> None:
     small = make_indexed_log(400)
@@ -207,6 +208,7 @@ def set_aside(topic: TopicRecord, offsets: range, subscription: str = "s") -> No
     )
 
 
+@pytest.mark.nightly
 def test_pending_messages_cost_nothing() -> None:
     def work(topic: TopicRecord) -> None:
         storage, incarnation = get_storage(), topic.incarnation
@@ -229,6 +231,7 @@ def test_pending_messages_cost_nothing() -> None:
             assert_flat_in_database(pair, action)
 
 
+@pytest.mark.nightly
 def test_pending_limit_examines_no_delayed_message() -> None:
     ids: dict[int, int] = {}
 
@@ -253,6 +256,7 @@ def test_pending_limit_examines_no_delayed_message() -> None:
         assert_flat_in_database(pair, count)
 
 
+@pytest.mark.nightly
 def test_pending_limit_visits_no_other_subscription() -> None:
     def count() -> None:
         assert get_storage().total_set_aside(incarnation=topic.incarnation, subscription="0") == 3
@@ -300,6 +304,7 @@ def test_quota_drops_a_waiting_job_only_if_none_is_finished() -> None:
     assert enforce(size_bytes(topic) // 2) > 0
 
 
+@pytest.mark.nightly
 def test_sweep_without_time_gives_each_topic_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "BATCHES_PER_ROUND", 5)
     pair = [make_queue(size, "finished") for size in (50, 5)]
@@ -320,6 +325,7 @@ def test_quota_drops_waiting_jobs_while_others_keep_finishing(monkeypatch: pytes
     assert size_bytes(topic) < limit_bytes
 
 
+@pytest.mark.nightly
 def test_trim_passes_undispatched_jobs_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trim_search, "MAX_SKIPPED_BATCHES", 30)
     monkeypatch.setattr(message_ttl, "EXTRA_SEARCH_STEPS", 0)
@@ -334,6 +340,7 @@ def test_trim_passes_undispatched_jobs_in_steps(monkeypatch: pytest.MonkeyPatch)
     assert count_stored(topic) == cursor.backlog == 100
 
 
+@pytest.mark.nightly
 def test_replicated_queue_reports_its_progress_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     def report(topic: TopicRecord) -> list[int]:
         add_jobs(topic.incarnation, 1, "finished")
@@ -356,6 +363,7 @@ def test_replicated_queue_reports_its_progress_in_steps(monkeypatch: pytest.Monk
     assert report(topic) == [5, 500, 800, SIZES[0]]
 
 
+@pytest.mark.nightly
 def test_preview_reads_a_bounded_number_of_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     for bound in ("EXAMINED_BATCHES", "SAMPLES", "LISTED_RANGES"):
         monkeypatch.setattr(trim_preview, bound, 1)

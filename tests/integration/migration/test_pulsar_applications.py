@@ -90,6 +90,7 @@ def test_schemas_keep_their_numbers_and_strategy(source: Source) -> None:
     assert registry.register_schema(topic=TARGET, schema=added, role="a") == max(before) + 1
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("live_node")
 def test_invalid_schema_is_migrated_but_withheld(source: Source) -> None:
     definition = '{"type": "record", "name": "Order", "fields": [] /* Java allows comments. */}'
@@ -100,6 +101,7 @@ def test_invalid_schema_is_migrated_but_withheld(source: Source) -> None:
     assert "not JSON" in str(registry.get_schema(topic=TARGET, version=0).schema.problem)
 
 
+@pytest.mark.nightly
 def test_seek_by_time_finds_the_same_messages(source: Source, client: Any, live_node: LiveNode) -> None:
     source.send(range(5))
     time_ms = int(time.time() * 1_000) + 1

@@ -37,6 +37,7 @@ def at_migration(act: Callable[[Call], httpx.Response]) -> Fault:
 # The main path
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("partitions", [0, 1, 3])
 def test_subscription_keeps_its_backlog_and_gets_new_messages(classic: ClassicTopic, partitions: int) -> None:
     topic = ClassicTopic(
@@ -54,6 +55,7 @@ def test_subscription_keeps_its_backlog_and_gets_new_messages(classic: ClassicTo
     assert topic.consume(last_segment, 3) == [0, 1, 2]
 
 
+@pytest.mark.nightly
 def test_topic_appears_with_its_partitions_as_parents(rest: Rest, classic: ClassicTopic) -> None:
     classic.start()
     run_worker()
@@ -70,6 +72,7 @@ def test_topic_appears_with_its_partitions_as_parents(rest: Rest, classic: Class
     assert rest.error("POST", f"{classic.mirror}/migrate?preview=true") == (409, "topic_exists")
 
 
+@pytest.mark.nightly
 def test_own_policies_are_copied(classic: ClassicTopic) -> None:
     classic.set_namespace_retention(minutes=60)
     for policy, value in POLICIES.items():
@@ -83,6 +86,7 @@ def test_own_policies_are_copied(classic: ClassicTopic) -> None:
     assert classic.migration["inPlace"]["findings"] == []
 
 
+@pytest.mark.nightly
 def test_global_policy_is_copied(classic: ClassicTopic) -> None:
     classic.set_own_ttl("&isGlobal=true")
     classic.start()
@@ -90,6 +94,7 @@ def test_global_policy_is_copied(classic: ClassicTopic) -> None:
     assert classic.admin.get(f"topic/{classic.path}/messageTTL") == 3_600
 
 
+@pytest.mark.nightly
 def test_each_step_is_audited_under_the_superusers_name(classic: ClassicTopic) -> None:
     classic.start()
     run_worker()
@@ -107,6 +112,7 @@ def test_each_step_is_audited_under_the_superusers_name(classic: ClassicTopic) -
     ]
 
 
+@pytest.mark.nightly
 def test_preview_says_what_changes_and_changes_nothing(classic: ClassicTopic) -> None:
     classic.publish_classic(5)
     classic.classic("PUT", "-billing-DLQ")
@@ -124,6 +130,7 @@ def test_preview_says_what_changes_and_changes_nothing(classic: ClassicTopic) ->
     assert f"{classic.path}-billing-DLQ stays classic" in str(preview["inPlace"]["applications"])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("partitions", "advice"), [(0, "can switch"), (1, "can switch"), (2, "Stop the")])
 def test_producers_may_switch_early_only_if_their_hash_cannot_matter(
     classic: ClassicTopic, partitions: int, advice: str
@@ -135,6 +142,7 @@ def test_producers_may_switch_early_only_if_their_hash_cannot_matter(
     assert [advice in text for text in changes if "producers" in text.lower()] == [True]
 
 
+@pytest.mark.nightly
 def test_command_asks_and_then_follows_the_migration(command: Command, classic: ClassicTopic) -> None:
     with classic.classic_producer():
         refused = command("migrations", "start", classic.name, "--yes")
@@ -150,6 +158,7 @@ def test_command_asks_and_then_follows_the_migration(command: Command, classic: 
 # Crashes
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("step", STEPS)
 def test_next_worker_finishes_after_a_crash(classic: ClassicTopic, step: str) -> None:
     classic.set_own_ttl()
@@ -163,6 +172,7 @@ def test_next_worker_finishes_after_a_crash(classic: ClassicTopic, step: str) ->
     assert classic.admin.get(f"topic/{classic.path}/messageTTL") == 3_600
 
 
+@pytest.mark.nightly
 def test_messages_survive_while_no_worker_runs(classic: ClassicTopic) -> None:
     classic.start()
     crash_after("migrate")
@@ -170,6 +180,7 @@ def test_messages_survive_while_no_worker_runs(classic: ClassicTopic) -> None:
     assert classic.consume(2, 3) == [0, 1, 2]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "error",
     [PulsarUnavailable(problem="timed out"), PulsarRefused(request="POST", status=404, problem="gone")],
@@ -244,6 +255,7 @@ def test_pulsars_answer_during_a_slow_request_does_not_fail_the_migration(classi
     assert topic.admin.get(f"topic/{topic.path}/messageTTL") == 3_600
 
 
+@pytest.mark.nightly
 def test_failed_check_does_not_fail_a_migration_that_pulsar_then_completes(classic: ClassicTopic) -> None:
     classic.set_own_ttl()
     complete_request = delay_request(classic)
@@ -259,6 +271,7 @@ def test_failed_check_does_not_fail_a_migration_that_pulsar_then_completes(class
     assert classic.admin.get(f"topic/{classic.path}/messageTTL") == 3_600
 
 
+@pytest.mark.nightly
 def test_failed_check_ends_the_migration_once_no_request_can_be_open(
     classic: ClassicTopic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -354,6 +367,7 @@ def test_topics_without_their_first_segments_do_not_get_the_policies(classic: Cl
     ] * 2
 
 
+@pytest.mark.nightly
 def test_name_of_a_deleted_topic_is_free_after_following_the_hint(rest: Rest, classic: ClassicTopic) -> None:
     rest.call("POST", CLUSTER, {"allows": ["migrations", "topics"]})
     classic.start()
@@ -365,6 +379,7 @@ def test_name_of_a_deleted_topic_is_free_after_following_the_hint(rest: Rest, cl
     assert rest.call("PUT", classic.mirror).status_code == 204
 
 
+@pytest.mark.nightly
 def test_misspelled_name_leads_to_the_list(rest: Rest, classic: ClassicTopic) -> None:
     error = rest.call("POST", f"{classic.mirror}s/migrate?preview=true").json()
     assert (error["code"], "pulsar classic list" in error["hint"]) == ("source_not_found", True)
@@ -426,6 +441,7 @@ def test_subscription_from_the_last_moment_gets_cursors_and_is_reported(classic:
     ]
 
 
+@pytest.mark.nightly
 def test_subscription_that_was_deleted_at_the_last_moment_is_reported(
     rest: Rest, classic: ClassicTopic
 ) -> None:
@@ -463,6 +479,7 @@ def test_partition_that_pulsar_has_left_open_is_terminated(classic: ClassicTopic
     assert "had not terminated" in classic.migration["inPlace"]["findings"][0]
 
 
+@pytest.mark.nightly
 def test_withdrawn_allowance_stops_the_migration(rest: Rest, classic: ClassicTopic) -> None:
     classic.start()
     rest.call("POST", CLUSTER, {"allows": []})
@@ -470,6 +487,7 @@ def test_withdrawn_allowance_stops_the_migration(rest: Rest, classic: ClassicTop
     assert (classic.migration["error"]["fields"]["kinds"], classic.is_scalable) == (["allowance"], False)
 
 
+@pytest.mark.nightly
 def test_cancelling_while_a_worker_prepares_keeps_the_topic_classic(
     rest: Rest, classic: ClassicTopic
 ) -> None:
@@ -479,6 +497,7 @@ def test_cancelling_while_a_worker_prepares_keeps_the_topic_classic(
     assert (classic.migration["state"], classic.is_scalable) == ("CANCELLED", False)
 
 
+@pytest.mark.nightly
 def test_detaching_waits_for_a_migration_unless_forced(rest: Rest, classic: ClassicTopic) -> None:
     classic.start()
     assert rest.error("DELETE", CLUSTER) == (409, "attachment_conflict")
@@ -488,6 +507,7 @@ def test_detaching_waits_for_a_migration_unless_forced(rest: Rest, classic: Clas
     assert (classic.migration["state"], classic.is_scalable) == ("FAILED", False)
 
 
+@pytest.mark.nightly
 def test_migrated_topic_cannot_be_copied(rest: Rest, classic: ClassicTopic) -> None:
     classic.start()
     run_worker()

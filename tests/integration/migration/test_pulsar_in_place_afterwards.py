@@ -43,6 +43,7 @@ def topic(classic: ClassicTopic, request: pytest.FixtureRequest) -> ClassicTopic
 # New subscriptions
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("query", "old_backlog"), [("&initialPosition=latest", 0), ("", 5)])
 def test_new_subscription_has_a_cursor_everywhere(
     rest: Rest, topic: ClassicTopic, query: str, old_backlog: int
@@ -73,6 +74,7 @@ def test_repeat_finishes_an_interrupted_creation(rest: Rest, topic: ClassicTopic
     assert topic.backlogs()["audit"] == {**dict.fromkeys(topic.segment_ids(), 0), 0: 5}
 
 
+@pytest.mark.nightly
 def test_tenants_admin_can_subscribe_until_a_split_and_is_then_sent_to_the_earliest_position(
     rest: Rest, topic: ClassicTopic
 ) -> None:
@@ -113,6 +115,7 @@ def test_new_ttl_and_retention_reach_the_old_partitions(topic: ClassicTopic) -> 
     assert read_both(topic, "retention") == [{"retentionTimeInMinutes": 60, "retentionSizeInMB": -1}] * 2
 
 
+@pytest.mark.nightly
 def test_removing_the_ttl_also_removes_the_classic_topics_global_one(topic: ClassicTopic) -> None:
     topic.set_own_ttl("&isGlobal=true")
     topic.migrate()
@@ -123,6 +126,7 @@ def test_removing_the_ttl_also_removes_the_classic_topics_global_one(topic: Clas
     assert read_both(topic, "messageTTL") == read_both(topic, "messageTTL?isGlobal=true") == [None, None]
 
 
+@pytest.mark.nightly
 def test_ttl_is_not_shown_before_the_old_partitions_have_it(rest: Rest, topic: ClassicTopic) -> None:
     def lose_request(method: str, path: str, call: Call) -> httpx.Response:
         if method == "POST" and path.startswith("persistent/"):
@@ -136,6 +140,7 @@ def test_ttl_is_not_shown_before_the_old_partitions_have_it(rest: Rest, topic: C
     assert read_both(topic, "messageTTL") == [3_600, 3_600]
 
 
+@pytest.mark.nightly
 def test_ttl_that_only_the_new_segments_have_is_named_and_repaired(rest: Rest, topic: ClassicTopic) -> None:
     topic.set_own_ttl()
     topic.migrate()
@@ -228,6 +233,7 @@ def test_topics_admin_cannot_find_out_whether_a_classic_topic_exists(
 # Classic consumers
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [None, "STREAM"])
 def test_classic_consumer_is_named_as_the_cause_of_the_lag(
     rest: Rest, classic: ClassicTopic, monkeypatch: pytest.MonkeyPatch, kind: str | None

@@ -89,6 +89,7 @@ def test_stricter_schema_strategy_is_refused(
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_v5_consumers_need_their_subscription_types(classic: ClassicTopic) -> None:
     classic.set_namespace_policy("subscriptionTypesEnabled", ["Failover", "Shared"])
     assert_refused(classic, "policies")
@@ -100,6 +101,7 @@ def test_v5_consumers_need_their_subscription_types(classic: ClassicTopic) -> No
     assert_refused(classic, "policies")
 
 
+@pytest.mark.nightly
 def test_fewer_copies_in_the_namespace_are_refused(classic: ClassicTopic) -> None:
     quorums = {"bookkeeperEnsemble": 2, "bookkeeperWriteQuorum": 2, "bookkeeperAckQuorum": 2}
     classic.classic("POST", "/persistence", quorums)

@@ -63,12 +63,14 @@ def with_broker_settings(**settings: str) -> Fault:
 # The request
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("body", [None, {"terminateSource": "public/default/other"}])
 def test_request_must_confirm_the_topics_name(rest: Rest, classic: ClassicTopic, body: object) -> None:
     assert rest.error("POST", f"{classic.mirror}/migrate", body) == (400, "invalid_parameter")
     assert rest.error("GET", f"{classic.mirror}/migration") == (404, "migration_not_found")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("query", "options"), [("?force=true", {}), ("", {"segments": 4})])
 def test_options_of_a_copy_are_refused(rest: Rest, classic: ClassicTopic, query: str, options: Any) -> None:
     body = {"terminateSource": classic.path, **options}
@@ -85,6 +87,7 @@ def test_second_request_is_refused(classic: ClassicTopic) -> None:
     assert classic.request_migration().json()["code"] == "migration_state_conflict"
 
 
+@pytest.mark.nightly
 def test_missing_topic_is_not_found(rest: Rest, classic: ClassicTopic) -> None:
     assert rest.error("POST", f"{classic.mirror}2/migrate?preview=true") == (404, "source_not_found")
 
@@ -111,11 +114,13 @@ def test_brokers_must_allow_layout_changes(classic: ClassicTopic) -> None:
     assert_refused(classic, "versions")
 
 
+@pytest.mark.nightly
 def test_newer_pulsar_is_named_as_untested(classic: ClassicTopic) -> None:
     AttachedCluster.objects.update(broker_versions=[["broker:8080", "5.1.0"]])
     assert "not with 5.1.0" in str(classic.preview()["inPlace"]["notes"])
 
 
+@pytest.mark.nightly
 def test_cluster_at_its_limit_of_topics_is_refused(classic: ClassicTopic) -> None:
     AttachedCluster.objects.update(topic_limit=0)
     assert_refused(classic, "limit")

@@ -20,6 +20,7 @@ def consumers(node: LiveNode, endpoint: str) -> list[tuple[str, str]]:
     return [(each["consumerName"], each["session"]) for each in found["consumers"]]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("endpoint", ENDPOINTS)
 async def test_non_leader_forwards_to_leader(
     live_node: LiveNode, processes: ProcessFactory, endpoint: str
@@ -32,6 +33,7 @@ async def test_non_leader_forwards_to_leader(
         assert consumers(other, endpoint) == [("a", "CONNECTED")]
 
 
+@pytest.mark.nightly
 async def test_node_responds_itself_if_leader_is_unreachable(
     live_node: LiveNode, processes: ProcessFactory
 ) -> None:

@@ -82,6 +82,7 @@ def test_allocation_follows_the_grants() -> None:
     assert len({allocation(role) for role in ("noisy0", "quiet0", "quiet1", "nobody")}) == 4
 
 
+@pytest.mark.nightly
 async def test_blocked_requests_leave_threads_for_other_tenants(processes: ProcessFactory) -> None:
     noisy, (quiet,) = await run_sync(create_tenant, "noisy", roles=12), await run_sync(create_tenant, "quiet")
     node = processes.node(**NO_TIMEOUTS)
@@ -104,6 +105,7 @@ async def test_blocked_requests_leave_threads_for_other_tenants(processes: Proce
     assert set(await asyncio.gather(*blocked)) == {204}
 
 
+@pytest.mark.nightly
 async def test_heartbeat_revocation_and_probes_need_no_free_thread(processes: ProcessFactory) -> None:
     (noisy,) = await run_sync(create_tenant, "noisy")
     await run_sync(grants.grant, scope=Scope("noisy"), role="doomed", actions=["produce"], actor=ACTOR)
@@ -132,6 +134,7 @@ async def test_heartbeat_revocation_and_probes_need_no_free_thread(processes: Pr
         assert (await request).status_code == 200
 
 
+@pytest.mark.nightly
 async def test_incomplete_input_waits_within_the_limit_of_its_tenant(processes: ProcessFactory) -> None:
     noisy, (quiet,) = await run_sync(create_tenant, "noisy", roles=6), await run_sync(create_tenant, "quiet")
     node = processes.node(SCALABLE_TENANT_BUFFER_BYTES=str(3 * MIB), **NO_TIMEOUTS)
@@ -176,6 +179,7 @@ def test_oversized_frame_is_refused_before_it_arrives(live_node: LiveNode) -> No
             received += part
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("cookie", ["", "a" * 32])
 async def test_anonymous_body_is_small(live_node: LiveNode, cookie: str) -> None:
     headers = {"Host": "127.0.0.1", "Cookie": f"scalable_session_{live_node.url.rpartition(':')[2]}={cookie}"}
@@ -186,6 +190,7 @@ async def test_anonymous_body_is_small(live_node: LiveNode, cookie: str) -> None
         assert (result.statuses, result.code) == ((413,), "message_too_large")
 
 
+@pytest.mark.nightly
 async def test_abrupt_disconnects_leave_no_task(processes: ProcessFactory) -> None:
     (token,) = await run_sync(create_tenant, "noisy")
     node = processes.node()

@@ -102,6 +102,7 @@ def test_segments_cannot_take_a_joined_consumer_beyond_a_limit(
     connect(registry, "foreign", "other", "default", "t")
 
 
+@pytest.mark.nightly
 async def test_waiting_clients_take_turns_with_requests(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:

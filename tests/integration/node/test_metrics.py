@@ -281,6 +281,7 @@ def fires(alert: str, topic: TopicRecord) -> bool:
     return samples()[match["name"], (str(topic.name),)] == 1
 
 
+@pytest.mark.nightly
 def test_capped_alert_fires_until_cap_is_lifted() -> None:
     topic = topic_with_policy("at its cap", maxSegments=1)
     report(topic, {0: HOT})

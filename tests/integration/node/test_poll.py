@@ -247,6 +247,7 @@ async def test_sessions_follow_changes_without_notifications(node: LiveNode) -> 
             assert await peer.close_code() == TopicDeleted(topic="orders").close_code
 
 
+@pytest.mark.nightly
 async def test_failed_poll_closes_no_socket_and_loses_no_change(node: LiveNode) -> None:
     orders = await run_sync(Orders)
     async with member(node, "a") as owner, reader(node, "a") as stream:

@@ -16,6 +16,7 @@ from tests.support.services.consumer_group import new_node
 from tests.support.waiting import eventually
 
 
+@pytest.mark.nightly
 def test_stats_list_the_clients_of_another_node(live_node: LiveNode) -> None:
     url, token, rest = live_node.url, live_node.admin_token, Rest()
     with Admin(url, token) as admin:

@@ -67,6 +67,7 @@ def test_refused_statistic_is_unknown_and_is_not_read_again(code: str) -> None:
     assert statistics.read_counters().wal_bytes is None
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_node_reports_its_traffic_and_the_database_rates(live_node: LiveNode) -> None:
     def is_reported() -> bool:

@@ -67,6 +67,7 @@ def manage(directory: Path, databases: dict[str, Any], *arguments: str, extra: s
     return process.returncode, process.stderr
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("alias", ["default", "legacy"])
 def test_migrate_refuses_unsupported_database(tmp_path: Path, alias: str) -> None:
     databases = {"default": IMMEDIATE_SQLITE, alias: MYSQL}
@@ -75,11 +76,13 @@ def test_migrate_refuses_unsupported_database(tmp_path: Path, alias: str) -> Non
     assert f"E001) The outbox does not support the database '{alias}', which is mysql." in errors
 
 
+@pytest.mark.nightly
 def test_databases_without_outbox_are_ignored(tmp_path: Path) -> None:
     assert manage(tmp_path, {"default": POSTGRESQL, "legacy": MYSQL, "cache": SQLITE}, "check") == (0, "")
     assert manage(tmp_path, {"default": MYSQL, "shop": POSTGRESQL}, "check", extra=ROUTER) == (0, "")
 
 
+@pytest.mark.nightly
 def test_following_sqlite_warning_prevents_lock_errors(tmp_path: Path) -> None:
     status, errors = manage(tmp_path, {"default": SQLITE}, "check")
     assert status == 0

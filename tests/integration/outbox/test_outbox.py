@@ -263,6 +263,7 @@ def test_full_topic_keeps_its_messages_in_order(admin: Admin) -> None:
     assert published() == values
 
 
+@pytest.mark.nightly
 def test_burst_after_a_quiet_time_begins_with_a_small_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """A large one would outlast its timeout under a rate limit."""
     waiting: list[int] = []
@@ -339,6 +340,7 @@ def test_batch_of_a_killed_relay_is_published_once(
     assert published() == ["1", "2", "3"]
 
 
+@pytest.mark.nightly
 def test_conflict_at_a_strict_isolation_level_does_not_interrupt_the_relay(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -366,6 +368,7 @@ def test_conflict_at_a_strict_isolation_level_does_not_interrupt_the_relay(
     assert "Cannot use the outbox's database" not in caplog.text
 
 
+@pytest.mark.nightly
 def test_expiry_of_an_idle_label_is_harmless(admin: Admin) -> None:
     write("1")
     outbox.drain()
@@ -397,7 +400,7 @@ def test_batch_with_an_unknown_outcome_is_parked(
     assert published() == ["1", "2"]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("target", "method"),
     [(Publisher, "_read_epoch"), (Publisher, "_send"), (Transaction, "__exit__"), (Publisher, "_record")],
@@ -438,6 +441,7 @@ def test_running_relay_recovers_when_a_topic_is_created_again(admin: Admin) -> N
     assert published() == ["2", "3"]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "value_bytes"),
@@ -514,6 +518,7 @@ def test_large_messages_that_are_throttled_within_a_turn_hold_up_no_other_topic(
     assert drained is None or drained.result() == 15
 
 
+@pytest.mark.nightly
 def test_bare_names_use_the_configured_namespace(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
     admin.create_namespace("public/shop")
     monkeypatch.setenv("SCALABLE_NAMESPACE", "public/shop")
@@ -548,6 +553,7 @@ def test_bytes_that_need_a_schema_version_are_parked(admin: Admin) -> None:
     assert {message["key"]: message["schemaVersion"] for message in stored} == {"b": 0}
 
 
+@pytest.mark.nightly
 def test_form_errors_are_also_encoded_without_the_outbox() -> None:
     class OrderForm(forms.Form):
         item = forms.CharField()
@@ -555,6 +561,7 @@ def test_form_errors_are_also_encoded_without_the_outbox() -> None:
     assert json.loads(JSON.encode(OrderForm({}).errors)) == {"item": ["This field is required."]}
 
 
+@pytest.mark.nightly
 def test_django_values_are_published() -> None:
     class OrderForm(forms.Form):
         item = forms.CharField()
@@ -577,6 +584,7 @@ def test_django_values_are_published() -> None:
     }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("target", "method"),
     [(Publisher, "_wait_for"), (Producer, "submit"), (Publisher, "_record"), (Relay, "_advance_turns")],
@@ -604,6 +612,7 @@ def test_messages_wait_in_the_outbox_while_writes_are_paused(admin: Admin) -> No
     assert published() == ["0", "1"]
 
 
+@pytest.mark.nightly
 def test_silent_server_pauses_the_topic_and_is_no_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:
     write("0", "1")
     with socket.create_server(("127.0.0.1", 0)) as silent_server, monkeypatch.context() as patch:

@@ -189,6 +189,7 @@ def test_subscription_of_a_retired_job_is_deleted(operator: Operator) -> None:
     assert operator.diagnose("lag") == []
 
 
+@pytest.mark.nightly
 def test_stuck_message_is_tolerated_or_skipped(operator: Operator) -> None:
     start_consumer(operator).acknowledge(0, 3, ranges=[(4, 2 * KEYS)])
     operator.diagnose("lag")
@@ -308,6 +309,7 @@ def test_blocking_transaction_is_aborted(operator: Operator) -> None:
     assert operator.diagnose("transaction") == []
 
 
+@pytest.mark.nightly
 def test_loss_names_the_peer_that_may_have_the_messages(operator: Operator) -> None:
     operator.produce()
     losses.write(operator.east.topic.incarnation, 1, [LostRange(0, 20, 24)])
@@ -622,6 +624,7 @@ def test_invalid_policy_is_corrected(operator: Operator) -> None:
 # Services
 
 
+@pytest.mark.nightly
 def test_commits_that_do_not_wait_for_the_disk_are_a_problem(operator: Operator) -> None:
     def restart_with(setting: str) -> list[str]:
         with connection.cursor() as cursor:

@@ -56,6 +56,7 @@ def backlog(east: Site, west: Site, monkeypatch: pytest.MonkeyPatch) -> Backlog:
     return Backlog(east, west)
 
 
+@pytest.mark.nightly
 def test_each_limit_fills_a_shipment_with_the_oldest_messages(
     backlog: Backlog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,6 +80,7 @@ def test_no_segment_overtakes_the_children_of_another(east: Site, backlog: Backl
     assert backlog.received == backlog.sent
 
 
+@pytest.mark.nightly
 def test_sealed_segment_with_a_rejected_message_delays_no_other(east: Site, backlog: Backlog) -> None:
     backlog.add([0, 1])
     backlog.append(0, b"x" * 5_000)
@@ -89,6 +91,7 @@ def test_sealed_segment_with_a_rejected_message_delays_no_other(east: Site, back
     assert (backlog.link.row.state, backlog.received) == ("stopped", backlog.sent)
 
 
+@pytest.mark.nightly
 def test_open_and_aborted_transactions_delay_no_other_segment(east: Site, backlog: Backlog) -> None:
     with east:
         backlog.add([0, 1])
@@ -119,6 +122,7 @@ def test_skipped_batch_is_a_gap_while_its_segment_waits_its_turn(
     assert set(starts) == {None, 0, 2}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("hours_per_log", [0, -1])
 def test_backlog_drains_if_the_clock_stood_still_or_went_back(
     east: Site, backlog: Backlog, monkeypatch: pytest.MonkeyPatch, hours_per_log: int
@@ -135,6 +139,7 @@ def test_backlog_drains_if_the_clock_stood_still_or_went_back(
     assert sorted(backlog.received) == backlog.sent
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("without_autovacuum")
 def test_work_of_a_shipment_does_not_grow_with_the_backlog(
     east: Site, backlog: Backlog, monkeypatch: pytest.MonkeyPatch

@@ -54,6 +54,7 @@ def test_deliveries_are_counted(live_node: LiveNode, kind: str) -> None:
     assert measure() == [messages + 6, size_bytes + stored_bytes]
 
 
+@pytest.mark.nightly
 def test_published_and_redriven_messages_are_counted(live_node: LiveNode) -> None:
     count = partial(read_metric, live_node, "scalable_messages_in_total")
     topic, letters = make_topic("orders").name, make_topic("orders-jobs-DLQ", segments=1).name
@@ -91,6 +92,7 @@ def test_redrive_reaches_only_its_subscription(live_node: LiveNode) -> None:
     assert backlogs == dict.fromkeys(kinds, 0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "limit", ["deliveryMessagesPerSecond", pytest.param("deliveryBytesPerSecond", marks=pytest.mark.slow)]
 )
@@ -153,6 +155,7 @@ def test_failover_repeats_nothing_and_leaves_no_backlog(
     assert backlogs == dict.fromkeys(kinds, 0)
 
 
+@pytest.mark.nightly
 def test_payloads_are_loaded_from_pulsar(
     processes: ProcessFactory, pulsar_cluster: PulsarCluster, pulsar_namespace: str
 ) -> None:

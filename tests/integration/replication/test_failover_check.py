@@ -160,6 +160,7 @@ def test_completeness_stops_at_the_first_message_that_the_peer_lacks(
     assert (check(standby)["completeUpToMs"] or 0) > blocked_ms
 
 
+@pytest.mark.nightly
 def test_lost_source_stays_in_the_check_until_it_is_forgotten(west: Site, link: Link, standby: Admin) -> None:
     link.drain()
     let_time_pass(west, 60)
@@ -184,6 +185,7 @@ def test_lost_source_stays_in_the_check_until_it_is_forgotten(west: Site, link: 
     assert (check(standby)["status"], list_risks(standby)) == ("ready", ["paused"])
 
 
+@pytest.mark.nightly
 def test_topic_that_never_arrives_keeps_its_namespace_from_being_ready(
     east: Site, west: Site, link: Link, primary: Admin, standby: Admin
 ) -> None:
@@ -242,6 +244,7 @@ def test_link_keeps_its_backlog_until_an_old_peer_is_upgraded(
 # Settings
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("retention_seconds", "is_set_on_namespace", "expected", "differences"),
     [
@@ -278,6 +281,7 @@ def test_new_replica_gets_the_settings_that_its_namespace_does_not_set(
         assert (list_risks(primary), list_problems(east), list_problems(west)) == ([], [], [])
 
 
+@pytest.mark.nightly
 def test_existing_topic_keeps_its_settings_and_reports_the_difference(
     east: Site, west: Site, link: Link, primary: Admin, standby: Admin
 ) -> None:
@@ -383,6 +387,7 @@ def test_seek_to_the_replay_time_delivers_the_inputs_whose_results_may_be_missin
     assert standby.get_stats(TOPIC)["subscriptions"]["posting"]["msgBacklog"] >= 20
 
 
+@pytest.mark.nightly
 def test_command_waits_for_the_results_of_a_source_that_runs(
     east: Site,
     west: Site,
@@ -413,6 +418,7 @@ def test_command_waits_for_the_results_of_a_source_that_runs(
     assert run() == 0
 
 
+@pytest.mark.nightly
 def test_trying_an_unreplicated_subscription_does_not_make_it_ready(
     west: Site, link: Link, primary: Admin, standby: Admin
 ) -> None:
@@ -457,6 +463,7 @@ def test_copy_needs_the_grants_roles_and_pause_of_its_original(
     assert (check(standby)["status"], list_risks(standby)) == ("ready", ["paused"])
 
 
+@pytest.mark.nightly
 def test_what_version_0_5_leaves_out_is_unknown_until_the_upgrade(
     east: Site, west: Site, link: Link, primary: Admin, standby: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -520,6 +527,7 @@ def test_dead_letters_are_a_risk_until_they_arrive_and_workers_can_add_more(
     assert list_risks(standby) == ["dead_letters", "dead_letters"]
 
 
+@pytest.mark.nightly
 def test_dead_letter_topic_of_unknown_origin_is_a_note_for_those_who_may_see_it(
     east: Site, west: Site, primary: Admin, standby: Admin
 ) -> None:
@@ -539,6 +547,7 @@ def test_dead_letter_topic_of_unknown_origin_is_a_note_for_those_who_may_see_it(
         assert list_risks(limited) == []
 
 
+@pytest.mark.nightly
 def test_full_quota_is_a_risk_while_it_rejects_producers(
     east: Site, west: Site, link: Link, primary: Admin, standby: Admin
 ) -> None:
@@ -558,6 +567,7 @@ def test_full_quota_is_a_risk_while_it_rejects_producers(
         assert "quota" not in list_risks(standby)
 
 
+@pytest.mark.nightly
 def test_paused_writes_are_a_risk(east: Site, link: Link, standby: Admin) -> None:
     east.produce(1)
     link.drain()
@@ -603,6 +613,7 @@ def test_rebuilt_region_has_a_gap_for_what_began_on_the_lost_one(
 # Links that need attention
 
 
+@pytest.mark.nightly
 def test_paused_link_is_a_problem_before_it_drops_messages(
     east: Site, west: Site, link: Link, primary: Admin
 ) -> None:

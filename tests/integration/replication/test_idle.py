@@ -138,6 +138,7 @@ def test_quiet_link_notices_changes_on_either_side(east: Site, west: Site, simul
     assert admin(west).check_failover()["status"] == "not_ready"
 
 
+@pytest.mark.nightly
 def test_peer_without_summaries_exchanges_every_second_until_it_is_upgraded(
     east: Site, west: Site, simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +179,7 @@ def test_only_the_role_of_a_source_gets_summaries_and_renews_reports(
     assert ask(PEER_ROLE) == ([TOPIC.path], True)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("are_many_busy", [False, True])
 def test_busy_and_quiet_links_do_not_wait_for_each_other(
     monkeypatch: pytest.MonkeyPatch, are_many_busy: bool

@@ -100,6 +100,7 @@ def test_schema_gets_the_peers_version(
     assert stored == {BatchAttributes("", 0), BatchAttributes("till", 1)}
 
 
+@pytest.mark.nightly
 def test_shipments_are_bounded_by_records(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,6 +112,7 @@ def test_shipments_are_bounded_by_records(
     assert west.messages() == by_key(sent)
 
 
+@pytest.mark.nightly
 def test_peer_refuses_a_shipment_that_takes_too_long(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -144,6 +146,7 @@ def test_copies_keep_all_fields_on_another_layout(east: Site, west: Site, link: 
     assert {batch.origin for batch in west.batches()} == {str(origin)}
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_three_installations_converge_despite_layout_changes_and_lost_responses(
     sites: Sites, monkeypatch: pytest.MonkeyPatch
@@ -183,6 +186,7 @@ def test_three_installations_converge_despite_layout_changes_and_lost_responses(
     assert not any(link.gaps for link in links)
 
 
+@pytest.mark.nightly
 def test_shipments_grow_while_the_peer_answers_in_time(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -430,6 +434,7 @@ def test_encrypted_batch_waits_until_the_peer_has_one_segment(east: Site, west: 
     assert west.messages() == [Message("k", b"1"), Message("k", b"2")]
 
 
+@pytest.mark.nightly
 def test_suggested_rebind_command_quotes_its_names(west: Site) -> None:
     path, role = f"{NAMESPACE}/sales%20%26%20returns", "it's north"
     with west:

@@ -112,6 +112,7 @@ def test_detached_copy_has_a_new_identity_and_no_peers(east: Site, link: Link) -
     assert (admin.list_peers(), admin.list_subscriptions(TOPIC)) == ([], [])
 
 
+@pytest.mark.nightly
 def test_commands(
     east: Site,
     west: Site,

@@ -4,6 +4,7 @@ import json
 from uuid import uuid4
 
 import httpx
+import pytest
 
 from scalable.client import Admin, Producer, StreamConsumer
 from tests.support.pulsar import PulsarCluster
@@ -11,6 +12,7 @@ from tests.support.replication import TOPIC, Site
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.nightly
 def test_payloads_in_pulsar_are_replicated(east: Site, west: Site, pulsar_cluster: PulsarCluster) -> None:
     here, there = (
         {

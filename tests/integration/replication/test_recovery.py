@@ -79,6 +79,7 @@ def test_link_that_never_connected_respects_a_later_deletion(east: Site, west: S
     assert "deleted on the peer" in link.row.reason
 
 
+@pytest.mark.nightly
 def test_full_peer_stops_the_link_with_the_remedy(east: Site, west: Site, link: Link) -> None:
     west.create_topic()
     sent = west.produce(5)

@@ -57,6 +57,7 @@ def exchange_in_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicator, "EXCHANGE_SECONDS", 0)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "options", [{}, {"exclusive": True}, {"kind": "QUEUE"}], ids=["stream", "exclusive", "queue"]
 )
@@ -91,6 +92,7 @@ def test_failover_and_failback_over_one_link(
     assert backlog(east) == 0
 
 
+@pytest.mark.nightly
 def test_slow_stream_does_not_cause_repeats_of_the_others(east: Site, west: Site, link: Link) -> None:
     west.create_topic()
     subscribe(east)
@@ -122,6 +124,7 @@ def test_copied_position_includes_what_the_peer_has_acknowledged(east: Site, wes
     assert (backlog(west), admin(west).get_subscription(TOPIC, "green")["msgBacklog"]) == (53, 3)
 
 
+@pytest.mark.nightly
 def test_filter_ends_a_page_when_its_budget_is_spent(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,6 +157,7 @@ def test_progress_applies_to_later_messages_without_the_peer(east: Site, west: S
     assert backlog(west) == 5
 
 
+@pytest.mark.nightly
 def test_keyless_and_aborted_messages_do_not_stall_failback(east: Site, west: Site, link: Link) -> None:
     west.create_topic(segments=4)
     subscribe(east)
@@ -228,6 +232,7 @@ def deliver(site: Site) -> Counter[Message]:
     return found
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("at_source", [True, False])
 def test_key_ranges_fail_over_at_their_own_positions(
     east: Site, west: Site, link: Link, at_source: bool
@@ -249,6 +254,7 @@ def test_key_ranges_fail_over_at_their_own_positions(
         assert deliver(standby) == deliver(active) == Counter(left)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_slow_range_keeps_the_progress_small(east: Site, west: Site, link: Link) -> None:
     west.create_topic(segments=2)
@@ -266,6 +272,7 @@ def test_slow_range_keeps_the_progress_small(east: Site, west: Site, link: Link)
     assert max(sizes) < 20
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize(("at_source", "max_hashes"), [(True, 1_024), (False, 1_024), (True, 2)])
 def test_blocked_keys_repeat_no_other_key(
@@ -298,6 +305,7 @@ def test_blocked_keys_repeat_no_other_key(
             assert admin(east).get_subscription_replication(TOPIC, "s")["truncated"] == (delivered != left)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("max_ranges", [MAX_RANGES, 128])
 def test_gaps_of_a_stuck_key_repeat_no_other_key_unless_that_is_reported(
@@ -364,6 +372,7 @@ def test_following_does_not_drain_a_key_range_that_has_an_owner(east: Site, west
         assert [key.segment_id for key in group.range_owners()] == [0, 0]
 
 
+@pytest.mark.nightly
 def test_link_to_an_incompatible_version_stops_and_continues_later(
     east: Site, west: Site, link: Link
 ) -> None:
@@ -479,6 +488,7 @@ def test_cursor_stops_at_a_claim(east: Site, west: Site, link: Link) -> None:
     assert backlog(west) == 0
 
 
+@pytest.mark.nightly
 def test_peer_reports_a_conflict_until_its_subscription_is_replicated(
     east: Site, west: Site, link: Link
 ) -> None:
@@ -539,6 +549,7 @@ def test_subscription_of_other_roles_on_the_peer_acknowledges_nothing(
     assert not admin(east).preview_changes([{**change, "new": ["billing", "audit"]}])["harmful"]
 
 
+@pytest.mark.nightly
 def test_reports_and_stored_progress_are_bounded(
     east: Site, west: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -796,6 +807,7 @@ def test_work_at_the_tail_ignores_the_history_of_both_sides(east: Site, west: Si
     assert count_calls() < 1.2 * young_calls
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_autovacuum")
 def test_pruning_preserves_progress_without_reading_the_backlog(east: Site, west: Site) -> None:

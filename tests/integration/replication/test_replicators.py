@@ -11,6 +11,7 @@ from tests.support.topology import make_topic
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.nightly
 def test_links_are_shared_evenly_and_then_stay(east: Site, west: Site) -> None:
     east.replicate_to(west)
 

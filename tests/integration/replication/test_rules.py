@@ -94,6 +94,7 @@ def test_topic_rule_overrides_and_outlives_the_namespace_rule(
         admin.enable_replication("public/private", "west")
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("scopes", [(TOPIC, NAMESPACE), (NAMESPACE, TOPIC)])
 @pytest.mark.parametrize("is_forced", [False, True])
 def test_last_rule_stays_while_the_peer_lacks_messages(
@@ -200,6 +201,7 @@ def test_unreachable_peer_builds_a_bounded_backlog_and_reports_the_gap(
     assert admin.get_peer("west")["state"] == "replicating"
 
 
+@pytest.mark.nightly
 def test_full_backlogs_on_both_sides_drain_after_an_outage(east: Site, west: Site, link: Link) -> None:
     connect(east).create_subscription(TOPIC, "billing", replicated=True)
     link.drain()
@@ -237,6 +239,7 @@ def test_forced_pruning_and_the_topic_quota_report_gaps(east: Site, link: Link) 
     assert link.gaps == {"dropped": 7}
 
 
+@pytest.mark.nightly
 def test_backlog_without_a_quota_is_kept_and_becomes_a_problem(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,6 +268,7 @@ def test_backlog_without_a_quota_is_kept_and_becomes_a_problem(
     assert west.messages() == by_key(sent)
 
 
+@pytest.mark.nightly
 def test_only_rules_with_the_old_default_lose_their_quota(east: Site, link: Link) -> None:
     admin = connect(east)
     admin.enable_replication(NAMESPACE, "west", backlog_quota_bytes=10 * 10**9)
@@ -281,6 +285,7 @@ def test_only_rules_with_the_old_default_lose_their_quota(east: Site, link: Link
     assert [status["backlogQuotaBytes"] for status in found["links"]] == [NO_BACKLOG_QUOTA]
 
 
+@pytest.mark.nightly
 def test_replica_of_a_non_partitioned_topic_stays_at_one_segment(east: Site, west: Site) -> None:
     connect(east).create_topic(TOPIC, properties={"pulsar.partitions": "0"})
     east.replicate_to(west).drain()

@@ -113,6 +113,7 @@ def read_recorded_suggestion(site: Site) -> int:
     return int(history["suggestedConsumers"][-1])
 
 
+@pytest.mark.nightly
 def test_standby_suggests_its_minimum_only_after_a_failover(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     east.produce(5)
@@ -176,6 +177,7 @@ def test_standby_follows_the_consumers_over_one_link(east: Site, west: Site, lin
     assert (diagnose(east), diagnose(west), backlog(east)) == ({}, {}, 0)
 
 
+@pytest.mark.nightly
 def test_dead_letters_are_reported_where_the_consumers_run(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     run(link, steps=1)
@@ -195,6 +197,7 @@ def test_dead_letters_are_reported_where_the_consumers_run(east: Site, west: Sit
     assert "Handle them on peer" in diagnose(west)["unhandled"]["fix"]
 
 
+@pytest.mark.nightly
 def test_messages_that_expired_only_on_the_peer_are_reported(east: Site, west: Site, link: Link) -> None:
     def expire(site: Site) -> None:
         admin(site).set_quota(TOPIC, message_ttl_seconds=1800)
@@ -248,6 +251,7 @@ def test_conflict_ends_when_the_idle_subscription_is_replaced(
     assert unacknowledged(east) == unacknowledged(west) == by_key(sent[5:])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_pushed", [True, False], ids=["link to it", "link from it"])
 def test_rebuilt_installation_gets_the_subscriptions_that_were_not_deleted(
     sites: Sites, east: Site, west: Site, link: Link, is_pushed: bool
@@ -285,6 +289,7 @@ def test_rebuilt_installation_gets_the_subscriptions_that_were_not_deleted(
     assert names(rebuilt) == []
 
 
+@pytest.mark.nightly
 def test_deleted_peer_is_no_longer_waited_for(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     run(link, west.replicate_to(east), steps=1)

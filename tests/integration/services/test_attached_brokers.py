@@ -134,6 +134,7 @@ def assert_only_read_for_a_while(pulsar: SimulatedPulsar, name: str) -> None:
     assert not list_read_topics(pulsar)
 
 
+@pytest.mark.nightly
 def test_split_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
     quiet = pulsar.topics["quiet"]
     quiet.layout = quiet.layout.apply(quiet.layout.plan_split(0), milliseconds(pulsar.now()))
@@ -209,6 +210,7 @@ def test_momentary_rate_of_a_new_client_is_not_multiplied(
     assert count_messages("quiet") == 2_400
 
 
+@pytest.mark.nightly
 def test_backlog_does_not_go_back_to_an_older_report(rest: Rest, pulsar: SimulatedPulsar) -> None:
     pulsar.topics["orders"].backlogs["billing"] = 200
     rest.json(f"{MIRRORS}/orders/stats")
@@ -217,6 +219,7 @@ def test_backlog_does_not_go_back_to_an_older_report(rest: Rest, pulsar: Simulat
         assert list_stats(rest)["orders"]["msgBacklog"] == 200
 
 
+@pytest.mark.nightly
 def test_slow_broker_delays_only_its_own_topics(
     rest: Rest, pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -294,6 +297,7 @@ def test_slow_cluster_does_not_delay_another(
         task.result()
 
 
+@pytest.mark.nightly
 def test_another_token_has_the_lower_limit(
     rest: Rest, pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:

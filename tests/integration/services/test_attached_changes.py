@@ -195,6 +195,7 @@ def test_topic_that_is_replaced_during_a_read_is_not_shown(
     assert rest.error("GET", f"{orders.mirror}/messages") == (404, "topic_deleted")
 
 
+@pytest.mark.nightly
 def test_topics_whose_names_need_encoding_work_and_stay_apart(rest: Rest, orders: Orders) -> None:
     names = ["eu+us", "eu us", "eu%20us", "café?"]
     mirrors = [f"{ROOT}/pulsar.prod.{orders.namespace}/{quote(name, safe='')}" for name in names]
@@ -308,6 +309,7 @@ def test_rewind_and_clearing_across_a_split(rest: Rest, orders: Orders) -> None:
     ]
 
 
+@pytest.mark.nightly
 def test_what_pulsar_would_silently_ignore_is_refused(rest: Rest, orders: Orders) -> None:
     for method, suffix in [("DELETE", ""), ("POST", "/seek?timestamp=0"), ("POST", "/skip-all")]:
         path = f"{orders.mirror}/subscriptions/missing{suffix}"
@@ -327,6 +329,7 @@ def test_what_pulsar_would_silently_ignore_is_refused(rest: Rest, orders: Orders
     assert rest.json(f"{orders.mirror}/subscriptions") == {"subscriptions": []}
 
 
+@pytest.mark.nightly
 def test_change_that_pulsar_only_pretends_is_an_error(
     rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -411,6 +414,7 @@ def test_each_change_needs_its_allowance_and_its_permission(rest: Rest, orders: 
     assert AuditEvent.objects.filter(actor="ada", outcome="done").count() == len(changes)
 
 
+@pytest.mark.nightly
 def test_rewind_into_a_sealed_segment_is_harmless(orders: Orders) -> None:
     orders.set_retention(minutes=10)
     orders.send(3)
@@ -434,6 +438,7 @@ def test_deletion_protection_stops_users_but_not_the_poll(rest: Rest, orders: Or
     assert rest.error("GET", orders.mirror) == (404, "topic_not_found")
 
 
+@pytest.mark.nightly
 def test_policies_are_previewed_set_and_removed_in_pulsar(rest: Rest, orders: Orders) -> None:
     def listed(**values: object) -> dict[str, Any]:
         target = f"pulsar.prod.{orders.namespace}"
@@ -494,6 +499,7 @@ def replace_configuration(monkeypatch: pytest.MonkeyPatch, values: dict[str, str
     monkeypatch.setattr(PulsarAdmin, "get", get)
 
 
+@pytest.mark.nightly
 def test_topic_shows_the_policies_in_force(orders: Orders) -> None:
     def preview_reset() -> str:
         return " ".join(orders.change("POST", f"{orders.billing}/seek?timestamp=0&preview=true")["warnings"])
@@ -539,6 +545,7 @@ def test_topics_policies_are_changed_audited_and_restored(rest: Rest, orders: Or
     assert orders.show_own() == [(7_200, "topic"), (-1, "default")]
 
 
+@pytest.mark.nightly
 def test_removal_announces_a_global_value_and_an_inherited_size_limit(orders: Orders) -> None:
     orders.set_retention(minutes=-1, size_mib=500)
     orders.set_own(minutes=5, ttl_seconds=600, is_global=True)
@@ -552,6 +559,7 @@ def test_removal_announces_a_global_value_and_an_inherited_size_limit(orders: Or
     assert orders.show_own() == [(-1, "namespace"), (600, "topic")]
 
 
+@pytest.mark.nightly
 def test_namespaces_preview_names_the_topics_that_do_not_follow(
     orders: Orders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -568,6 +576,7 @@ def test_namespaces_preview_names_the_topics_that_do_not_follow(
     assert "Only 1 were checked" in describe_effects(orders.preview(retention="1 day"))
 
 
+@pytest.mark.nightly
 def test_topic_is_shown_if_pulsar_does_not_report_its_policies(
     rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -608,6 +617,7 @@ def test_policies_of_a_recreated_topic_are_neither_shown_nor_changed(rest: Rest,
     assert rest.error("POST", f"{orders.mirror}/quota", {"messageTtlSeconds": 1})[1] == "topic_deleted"
 
 
+@pytest.mark.nightly
 def test_tenant_admin_learns_the_default_retention_and_ttl_from_a_topic(
     rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -622,6 +632,7 @@ def test_tenant_admin_learns_the_default_retention_and_ttl_from_a_topic(
     assert orders.preview("orders", retention=None)["newText"] == "the brokers' default"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "action", ["producer_request_hold", "producer_exception", "consumer_backlog_eviction"]
 )
@@ -635,6 +646,7 @@ def test_size_of_a_quota_keeps_the_brokers_action(
     assert orders.read_quota() == (1_000_000, action)
 
 
+@pytest.mark.nightly
 def test_size_of_a_quota_announces_any_change_of_its_action(
     rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -652,6 +664,7 @@ def test_size_of_a_quota_announces_any_change_of_its_action(
     assert rest.error("POST", CHANGES, orders.list_changes(quotaAction=None)) == (400, "invalid_parameter")
 
 
+@pytest.mark.nightly
 def test_size_and_action_of_a_quota_change_in_one_request(
     orders: Orders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -662,6 +675,7 @@ def test_size_and_action_of_a_quota_change_in_one_request(
     assert outcomes("namespace.quota") == ["requested", "done"]
 
 
+@pytest.mark.nightly
 def test_own_settings_are_shown_while_pulsar_is_down(
     rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
 ) -> None:

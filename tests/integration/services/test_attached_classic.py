@@ -54,6 +54,7 @@ def attached(
         yield Attached(rest, pulsar)
 
 
+@pytest.mark.nightly
 def test_busy_topic_is_one_row_with_its_reasons_and_blocking_clients(attached: Attached) -> None:
     attached.pulsar.create("events", partitions=2)
     attached.pulsar.start_skewed_traffic("events", consumers=3)
@@ -73,6 +74,7 @@ def test_busy_topic_is_one_row_with_its_reasons_and_blocking_clients(attached: A
     assert [(each["subscription"], each["count"]) for each in details["clients"]] == [(None, 1), ("etl", 3)]
 
 
+@pytest.mark.nightly
 def test_unloaded_topic_is_unknown_until_it_is_opened(attached: Attached) -> None:
     attached.pulsar.create("a b+c")
     attached.pulsar.leave_backlog("a b+c", messages=3)
@@ -86,6 +88,7 @@ def test_unloaded_topic_is_unknown_until_it_is_opened(attached: Attached) -> Non
     assert attached.open("a b+c")["stats"]["msgBacklog"] == 3
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("partitions", [0, 2])
 def test_migrated_topic_leaves_the_list(attached: Attached, partitions: int) -> None:
     attached.pulsar.create("events", partitions=partitions)
@@ -122,6 +125,7 @@ def test_namesake_is_told_only_to_those_who_may_list_it(attached: Attached) -> N
     assert Rest("owner").json(f"{topics}/events/attachment")["classicNamesake"] is None
 
 
+@pytest.mark.nightly
 def test_preview_of_a_namespace_names_even_its_newest_classic_topics(attached: Attached) -> None:
     attached.pulsar.create("events", partitions=2)
     poll()

@@ -299,6 +299,7 @@ def test_one_minute_token_survives_a_failed_renewal(
     assert pulsar.token == "issued-3"
 
 
+@pytest.mark.nightly
 def test_long_job_goes_on_with_the_renewed_token(
     rest: Rest, pulsar: GuardedPulsar, issuer: ScriptedIssuer
 ) -> None:
@@ -336,6 +337,7 @@ def test_failing_renewal_is_a_problem_until_it_succeeds(
     assert (list_causes(pulsar), rest.json(CLUSTER)["state"]) == ([], "CONNECTED")
 
 
+@pytest.mark.nightly
 def test_refused_token_is_replaced_early(rest: Rest, pulsar: GuardedPulsar, issuer: ScriptedIssuer) -> None:
     issuer.lifetime_seconds = 86_400
     update(rest, issuer.body)

@@ -105,6 +105,7 @@ def test_gap_in_a_sealed_segment_is_found_and_closed(rest: Rest, topic: NativeTo
     assert topic.backlogs() == {"billing": {0: 5, 1: 3, 2: 0, 3: 0}}
 
 
+@pytest.mark.nightly
 def test_healthy_subscriptions_and_readers_have_no_problem(rest: Rest, topic: NativeTopic) -> None:
     topic.leave_backlog()
     topic.call("POST", "/split/0")

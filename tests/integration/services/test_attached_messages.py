@@ -158,6 +158,7 @@ def test_tail_follows_a_split_before_the_next_poll(native: Native) -> None:
     assert native.rest.error("GET", f"{native.mirror}/messages?key=a&cursor={page['cursor']}")[0] == 400
 
 
+@pytest.mark.nightly
 def test_large_and_unreadable_entries(native: Native, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("scalable.services.backends.pulsar_pages.READ_AHEAD_BYTES", 100_000)
     native.send(0, [1] * 8, padding=60_000)
@@ -219,6 +220,7 @@ def test_dead_letter_has_the_schema_of_an_original_that_the_user_may_see(rest: R
     assert rest.json(f"{dead_letters}/messages?field=number=42")["messages"]
 
 
+@pytest.mark.nightly
 def test_returning_reader_of_a_recreated_topic_is_listed(rest: Rest, native: Native) -> None:
     assert native.read() == []
     native.admin.request("DELETE", f"{native.path}?force=true")

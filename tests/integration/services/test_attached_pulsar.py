@@ -142,6 +142,7 @@ def test_mirror_follows_changes_recreation_and_deletion(rest: Rest, remote: Remo
     assert rest.error("GET", remote.mirror) == (404, "topic_not_found")
 
 
+@pytest.mark.nightly
 def test_migrated_topic_is_split_and_pruned_between_polls(
     rest: Rest, remote: Remote, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -213,6 +214,7 @@ def test_every_endpoint_works_or_names_the_owner(rest: Rest, remote: Remote) -> 
     assert not remote.writes
 
 
+@pytest.mark.nightly
 def test_topic_reports_the_refusals_that_requests_get(rest: Rest, remote: Remote) -> None:
     assert rest.call("PUT", f"{ROOT}/public/default/local").status_code == 204
     local = rest.json(f"{ROOT}/public/default/local")
@@ -340,6 +342,7 @@ def test_topic_is_not_deleted_during_its_split(rest: Rest, remote: Remote, setti
     assert rest.call("DELETE", remote.mirror).status_code == 204
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("override", [None, {}, {"enabled": False}, {"enabled": True, "maxSegments": 7}])
 def test_override_is_restored_despite_crashes_and_an_outage(
     rest: Rest, remote: Remote, override: Any
@@ -420,6 +423,7 @@ def test_credentials_and_topics_stay_private(rest: Rest, remote: Remote) -> None
     assert (attachment["stale"], attachment["error"]) == (True, None)
 
 
+@pytest.mark.nightly
 def test_all_namespaces_are_discovered_up_to_a_limit(
     rest: Rest, remote: Remote, monkeypatch: pytest.MonkeyPatch
 ) -> None:

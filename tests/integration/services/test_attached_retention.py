@@ -104,6 +104,7 @@ def test_retention_that_the_token_may_not_read_is_an_obstacle(managed: NativeTop
     assert (attachment["stale"], attachment["obstacle"]["cause"]) == (False, "unknown_retention")
 
 
+@pytest.mark.nightly
 def test_namespaces_retention_counts_if_topic_policies_are_turned_off(managed: NativeTopic) -> None:
     def refuse(method: str, path: str, call: Callable[[], httpx.Response]) -> httpx.Response:
         if path.startswith(f"topic/{managed.path}/"):
@@ -122,6 +123,7 @@ def test_pulsars_own_split_gives_a_consumers_subscription_its_cursors(managed: N
     assert managed.backlogs() == {"billing": {0: 5, 1: 3, 2: 0}}
 
 
+@pytest.mark.nightly
 def test_turning_pulsars_autoscaler_off_again_is_audited(managed: NativeTopic) -> None:
     managed.call("DELETE", "/autoScalePolicy")
     poll()

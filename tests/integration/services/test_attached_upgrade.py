@@ -65,6 +65,7 @@ def test_hold_stays_on_an_outdated_broker(rest: Rest, topic: NativeTopic) -> Non
     assert "Upgrade all brokers" in find_problems(rest)["leftover_hold"]["fix"]
 
 
+@pytest.mark.nightly
 def test_detaching_leaves_a_needed_hold_and_audits_it(rest: Rest, topic: NativeTopic) -> None:
     topic.call("POST", "/split/0")
     assert rest.call("DELETE", CLUSTER).status_code == 202

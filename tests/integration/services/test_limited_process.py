@@ -41,6 +41,7 @@ def test_interrupted_work_spends_the_budget_of_the_caller() -> None:
         assert process.call(os.getpid) == pid
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "work",
@@ -61,12 +62,14 @@ def test_next_call_succeeds_after_the_process_has_ended(work: object) -> None:
         assert process.call(abs, -1) == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_bug_is_not_reported_as_a_limit() -> None:
     with LimitedProcess(build_caller, print) as process, pytest.raises(RuntimeError, match="traceback"):
         process.call(int, "x")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_process_that_died_while_idle_is_replaced() -> None:
     with LimitedProcess(build_caller, print) as process:

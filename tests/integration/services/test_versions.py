@@ -120,6 +120,7 @@ def last_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_recording_needs_a_new_version_and_a_passing_check(
     last_release: Path, extra_sql: Path, sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch

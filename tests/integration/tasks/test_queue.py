@@ -93,6 +93,7 @@ def test_worker_completes_split_and_merge(celery_worker_process: ManagedProcess)
     assert sorted(read_all(topic)) == sorted(messages)
 
 
+@pytest.mark.nightly
 def test_worker_evaluates_topic_after_consumer_change(
     celery_worker_process: ManagedProcess,
 ) -> None:
@@ -126,6 +127,7 @@ def test_sweep_recovers_request_made_while_broker_is_down(
     wait_until(partial(succeeded, operation_id), what="the sweep and the split")
 
 
+@pytest.mark.nightly
 def test_worker_survives_broker_crash_during_task(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -152,6 +154,7 @@ def test_worker_survives_broker_crash_during_task(
     assert worker.returncode is None
 
 
+@pytest.mark.nightly
 def test_hung_broker_does_not_block_requests(processes: ProcessFactory, tmp_path: Path) -> None:
     topic = make_topic("hung", segments=16)
     broker = embedded_valkey(directory=tmp_path / "broker", durable=False)
@@ -175,6 +178,7 @@ def _queue(broker_url: str, operation_id: str) -> None:
         app.send_task("tasks.jobs.drive", args=[operation_id], connection=connection, ignore_result=True)
 
 
+@pytest.mark.nightly
 def test_beat_triggers_autoscaling(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:

@@ -52,6 +52,7 @@ def test_running_producer_needs_a_version_from_the_second_schema_on(admin: Admin
     assert list_versions(admin) == [0, 0, 0, 0, 0, 1]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("steps", "is_refused"),
     [

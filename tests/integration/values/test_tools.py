@@ -76,6 +76,7 @@ def test_edit_is_refused_if_it_would_lose_what_is_not_shown(
     assert [each["version"] for each in decoded(admin)[4:]] == ["b", "b"]
 
 
+@pytest.mark.nightly
 def test_export_decodes_more_than_one_page_can(admin: Admin, command: Command) -> None:
     admin.register_schema(TOPIC, "AVRO", json.dumps(record("Wide", **{"n" * 100_000: "int"})))
     with Producer(topic=TOPIC) as producer:
@@ -120,12 +121,14 @@ def test_consumed_message_takes_its_schema_to_another_topic(
     assert admin.get_schema("copy")["data"] == BILLS[2]  # The topic's own producers keep their schema.
 
 
+@pytest.mark.nightly
 def test_key_field_has_alternatives(admin: Admin, command: Command, tmp_path: Path) -> None:
     (path := tmp_path / "a.jsonl").write_text('{"after": {"id": 1}}\n{"after": null, "before": {"id": 2}}')
     command("produce", TOPIC, "-f", str(path), "--key-field", "after.id,before.id")
     assert [each["key"] for each in admin.browse_messages(TOPIC)["messages"]] == ["1", "2"]
 
 
+@pytest.mark.nightly
 def test_schema_is_registered_from_a_class(admin: Admin, command: Command) -> None:
     command(
         "schemas", "register", TOPIC, "--type", "PROTOBUF_NATIVE", "--class", "google.protobuf.api_pb2:Api"
@@ -135,6 +138,7 @@ def test_schema_is_registered_from_a_class(admin: Admin, command: Command) -> No
     assert [each["name"] for each in decoded(admin)] == ["shop"]
 
 
+@pytest.mark.nightly
 def test_search_finds_protobufs_zero_values(admin: Admin) -> None:
     admin.register_schema(TOPIC, "PROTOBUF_NATIVE", describe_protobuf(Field))
     other = {"packed": True, "number": 1, "kind": "TYPE_BOOL"}

@@ -157,6 +157,7 @@ def test_dead_letter_of_the_least_role_is_decoded_without_its_origin(admin: Admi
     assert SchemaDecoder(admin).decode(letter.topic, letter.value, letter.schema_version) == BILL
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ["Exclusive", "Shared", "KeyShared"])
 def test_apaches_python_client_interoperates(admin: Admin, live_node: LiveNode, kind: str) -> None:
     send_and_change_schema(admin)
@@ -174,6 +175,7 @@ def test_apaches_python_client_interoperates(admin: Admin, live_node: LiveNode, 
     assert [(each.price, each.tip) for each in values] == [(50, 0), (1, 2), (3, 4)] * 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [{}, {"schema": AvroSchema(Bill)}], ids=["bytes", "newer-schema"])
 def test_apaches_dead_letter_is_redriven_with_its_writers_schema(
     admin: Admin, live_node: LiveNode, options: dict[str, Any]

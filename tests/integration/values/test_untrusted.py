@@ -221,6 +221,7 @@ def test_letter_that_refers_to_a_pruned_version_does_not_stop_a_redrive(admin: A
     assert "pruned" in str(found.decoded.problem)
 
 
+@pytest.mark.nightly
 def test_killed_parser_does_not_make_a_schema_invalid(monkeypatch: pytest.MonkeyPatch) -> None:
     killed, healthy = limited_process._borrow(), limited_process._borrow()
     killed.process.kill()

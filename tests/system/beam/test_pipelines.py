@@ -184,6 +184,7 @@ def test_pipeline_that_is_killed_during_a_split_loses_nothing(
     assert len(runner.output()) == count + 300
 
 
+@pytest.mark.nightly
 def test_bounded_read_copies_all_fields_and_ends(runner: Runner, live_node: LiveNode) -> None:
     sent = [("a", b"\xff", {"from": "JFK"}, 5), (None, b"", {}, 2**62), ("b", None, {}, 0)]
     runner.admin.create_topic("flights", initial_segments=2)

@@ -103,6 +103,7 @@ async def test_create_configure_and_delete_tenant_and_namespace(console: Console
     await expect(page.locator("#tenants a")).to_have_text(["public", "system"])
 
 
+@pytest.mark.nightly
 async def test_replace_token_and_deactivate_its_issuer(console: Console) -> None:
     def issue_as_vera() -> None:
         issue_aged_token("billing", left_seconds=3_600, lifetime_seconds=5 * DAY_SECONDS, last_used_at=300)
@@ -290,6 +291,7 @@ def age_messages() -> None:
         cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'")
 
 
+@pytest.mark.nightly
 async def test_edits_conflict_and_harm_needs_the_full_name(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", ORDERS)

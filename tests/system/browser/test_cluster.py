@@ -144,6 +144,7 @@ async def test_see_a_saturated_node_and_move_a_topic(console: Console, repeat: R
     await console.screenshot("saturated")
 
 
+@pytest.mark.nightly
 async def test_login_link_led_topics_and_database_outage(console: Console) -> None:
     page, node = console.page, console.node
     token = await run_sync(

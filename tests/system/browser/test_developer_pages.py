@@ -26,6 +26,7 @@ async def read_snippets(console: Console, language: str) -> str:
     return "\n".join(examples)
 
 
+@pytest.mark.nightly
 async def test_connect_names_the_role_of_a_producer_that_has_written(console: Console) -> None:
     console.call("PUT", TOPIC)
     async with AsyncProducer(console.node.url, "orders", console.node.admin_token) as producer:

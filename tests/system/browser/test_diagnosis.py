@@ -250,6 +250,7 @@ async def test_each_problem_appears_everywhere_and_clears(
     await expect(attention).to_contain_text("Nothing needs attention.")
 
 
+@pytest.mark.nightly
 async def test_long_list_starts_with_the_critical_problem_and_is_searched_whole(
     console: Console, monkeypatch: pytest.MonkeyPatch
 ) -> None:

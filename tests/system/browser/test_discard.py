@@ -16,6 +16,7 @@ async def press(scope, name):
     await button.press("Enter")
 
 
+@pytest.mark.nightly
 async def test_discard_by_reason_selected_and_remaining(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", f"{DEAD}?numInitialSegments=1")

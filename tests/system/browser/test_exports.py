@@ -113,6 +113,7 @@ async def test_download_is_uploaded_unchanged(console: Console, command: Command
     assert len(read_messages(console, "orders")) == 6
 
 
+@pytest.mark.nightly
 async def test_upload_renumbers_schemas_as_the_cli_does(
     console: Console, command: Command, tmp_path: Path
 ) -> None:

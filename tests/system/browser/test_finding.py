@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from playwright.async_api import ViewportSize, expect
 
 from tests.support.console import PHONE
@@ -22,6 +23,7 @@ async def split(console, segment_id):
     await run_sync(drive, operation["operationId"])
 
 
+@pytest.mark.nightly
 async def test_back_and_the_breadcrumb_restore_a_list_and_an_exact_name_comes_first(console):
     page = console.page
     for name in ("orders", *(f"a{number:02}-orders" for number in range(24))):
@@ -44,6 +46,7 @@ async def test_back_and_the_breadcrumb_restore_a_list_and_an_exact_name_comes_fi
     await expect(page.get_by_role("dialog").get_by_role("option").first).to_have_text("orderspublic/default")
 
 
+@pytest.mark.nightly
 async def test_row_actions_stay_in_view(console):
     cluster = {"adminUrl": f"{console.node.url}/{'a-long-path/' * 6}", "namespaces": ["acme/shop"]}
     row = {
@@ -68,6 +71,7 @@ async def test_row_actions_stay_in_view(console):
     await console.screenshot("row-actions")
 
 
+@pytest.mark.nightly
 async def test_namespace_restores_a_setting_and_a_missing_one_has_a_plain_page(console):
     page = console.page
     console.change_setting("public/default", "retention", 864_000)
@@ -83,6 +87,7 @@ async def test_namespace_restores_a_setting_and_a_missing_one_has_a_plain_page(c
     await console.screenshot("missing-namespace")
 
 
+@pytest.mark.nightly
 async def test_open_views_name_the_children_of_a_segment_that_splits(console):
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", TOPIC)
@@ -106,6 +111,7 @@ async def test_open_views_name_the_children_of_a_segment_that_splits(console):
     await expect(page.locator("#segment-card")).to_be_hidden()
 
 
+@pytest.mark.nightly
 async def test_key_with_a_line_break_is_traced_again_and_only_asking_counts_as_a_read(console):
     page = console.page
     console.call("PUT", TOPIC)
@@ -142,6 +148,7 @@ async def test_weak_role_is_told_which_permission_it_lacks(console):
     await console.screenshot("denied-in-dialog")
 
 
+@pytest.mark.nightly
 async def test_admin_of_single_topics_is_told_what_needs_the_namespace(console):
     page, dialog = console.page, console.page.get_by_role("dialog")
     for path in (TOPIC, f"{TOPIC}2"):
@@ -167,6 +174,7 @@ async def test_admin_of_single_topics_is_told_what_needs_the_namespace(console):
     assert console.topic("orders")["properties"] == {"team": "sales"}
 
 
+@pytest.mark.nightly
 async def test_role_that_only_looks_up_cannot_download_messages_or_export_grants(console):
     console.call("PUT", TOPIC)
     console.call("POST", "namespaces/public/default/permissions/user:ada", ["lookup"])
@@ -180,6 +188,7 @@ async def test_role_that_only_looks_up_cannot_download_messages_or_export_grants
     await expect(dialog).to_contain_text("Requires the admin permission on public/default.")
 
 
+@pytest.mark.nightly
 async def test_window_of_a_topic_names_the_zone_of_its_next_opening(console):
     window = {"name": "am", "cron": "0 8 * * *", "durationSeconds": 600, "minSegments": 2}
     console.call("PUT", TOPIC)
@@ -191,6 +200,7 @@ async def test_window_of_a_topic_names_the_zone_of_its_next_opening(console):
     await expect(row).to_contain_text(re.compile(r"(11:00\sPM|23:00) UTC"))
 
 
+@pytest.mark.nightly
 async def test_classic_list_names_a_leftover_and_keeps_a_name_whole(console, monkeypatch):
     def list_topics():
         pulsar = SimulatedPulsar(monkeypatch)

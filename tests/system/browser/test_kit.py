@@ -1,5 +1,6 @@
 """Charts, local tables and guarded actions from the JavaScript kit."""
 
+import pytest
 from playwright.async_api import expect
 
 from tests.support.console import Console
@@ -63,6 +64,7 @@ async def test_components_are_accessible_and_actions_are_guarded(console: Consol
     await expect(page.get_by_text("This topic was deleted.")).to_be_visible()
 
 
+@pytest.mark.nightly
 async def test_closed_dialog_leaves_the_page_at_once_and_returns_the_focus(console: Console) -> None:
     await console.open("/")
     link = console.page.get_by_role("navigation").get_by_role("link").first

@@ -106,6 +106,7 @@ async def application(console: Console) -> AsyncIterator[Application]:
         yield Application(console, stack)
 
 
+@pytest.mark.nightly
 async def test_failing_message_is_skipped(console: Console, application: Application) -> None:
     page = console.page
     application.handler_seconds, application.poison = 0, 7
@@ -190,6 +191,7 @@ async def test_needed_consumers_catch_up(console: Console, application: Applicat
     await application.expect_recovery()
 
 
+@pytest.mark.nightly
 async def test_work_on_prefetched_messages_is_not_shown_as_zero(console: Console) -> None:
     async def report_acknowledgements(route: Route) -> None:
         """A real consumer would have to work until its prefetch has left the rate's 30 seconds."""

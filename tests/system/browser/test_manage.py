@@ -1,10 +1,12 @@
 """Lists and actions in the Django admin."""
 
+import pytest
 from playwright.async_api import expect
 
 from tests.support.console import Console
 
 
+@pytest.mark.nightly
 async def test_list_of_users_leads_to_the_console(console: Console) -> None:
     await console.open("/manage/auth/user/")
     await console.screenshot("django-admin-users")

@@ -40,6 +40,7 @@ async def click(page: Page, name: str) -> None:
     await page.get_by_role("button", name=name, exact=True).click()
 
 
+@pytest.mark.nightly
 async def test_browser_does_not_translate_keys_values_and_names(console: Console) -> None:
     page, topic = console.page, "scalable/public/default/lamps"
     console.call("PUT", f"{topic}?numInitialSegments=1")
@@ -63,6 +64,7 @@ async def test_browser_does_not_translate_keys_values_and_names(console: Console
         assert not words & {"lamps", "shipping", "red", "colour", "green", "shade", "blue"}, path
 
 
+@pytest.mark.nightly
 async def test_details_of_a_dead_letter_show_its_reason(console: Console) -> None:
     reason = f"ValueError: {'https://example.com/' * 8} did not answer"
     origin = {"original-topic": "topic://public/default/jobs", "original-subscription": "billing"}
@@ -100,6 +102,7 @@ async def test_copying_and_editing_keep_every_other_byte(console: Console) -> No
         assert copy["value"] == value.replace("lamp", "desk")
 
 
+@pytest.mark.nightly
 async def test_origin_in_another_namespace_must_be_entered(console: Console) -> None:
     page, dialog, foreign = console.page, console.page.get_by_role("dialog"), "public/default-2/payments"
     for path in (
@@ -196,6 +199,7 @@ async def test_redrive_a_dead_letter(console: Console) -> None:
     await expect(page.locator("#messages tbody tr").first).to_contain_text("try again")
 
 
+@pytest.mark.nightly
 async def test_skip_a_corrupt_batch(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", f"{TOPIC}?numInitialSegments=1")
@@ -213,6 +217,7 @@ async def test_skip_a_corrupt_batch(console: Console) -> None:
     await expect(page.get_by_text("Some messages may be missing")).to_be_hidden()
 
 
+@pytest.mark.nightly
 async def test_encrypted_message_is_labelled(console: Console) -> None:
     rows, dialog = console.page.locator("#messages tbody tr"), console.page.get_by_role("dialog")
     console.call("PUT", TOPIC)

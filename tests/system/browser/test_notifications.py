@@ -1,5 +1,6 @@
 """The Notifications page."""
 
+import pytest
 import standardwebhooks
 from playwright.async_api import expect
 
@@ -84,6 +85,7 @@ async def test_add_test_mute_and_delete_a_webhook(working: Console) -> None:
     await expect(deliveries).to_be_hidden()
 
 
+@pytest.mark.nightly
 async def test_team_adds_its_webhook_once_the_origin_is_allowed(working: Console) -> None:
     page, dialog = working.page, working.page.get_by_role("dialog")
     webhooks, origins = page.locator("#webhooks"), page.locator("#origins")
@@ -122,6 +124,7 @@ async def test_team_adds_its_webhook_once_the_origin_is_allowed(working: Console
     await working.screenshot("webhook-blocked")
 
 
+@pytest.mark.nightly
 async def test_change_to_json_offers_a_secret_and_a_deletion_names_the_webhook(
     console: Console, closed_url: str
 ) -> None:

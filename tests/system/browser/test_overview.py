@@ -92,6 +92,7 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await console.check_accessibility()
 
 
+@pytest.mark.nightly
 async def test_lost_messages_are_shown_until_acknowledged(console: Console) -> None:
     page = console.page
     console.call("PUT", ORDERS)

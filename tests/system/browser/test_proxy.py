@@ -56,6 +56,7 @@ def start_gateway(console: Console, processes: ProcessFactory, folder: Path, dir
     return f"http://{HOST}:{port}"
 
 
+@pytest.mark.nightly
 async def test_console_works_behind_basic_authentication(
     console: Console, browser: Browser, processes: ProcessFactory, tmp_path: Path
 ) -> None:
@@ -77,6 +78,7 @@ async def test_console_works_behind_basic_authentication(
     await expect(page.get_by_role("dialog")).to_have_count(0)
 
 
+@pytest.mark.nightly
 async def test_answer_of_a_gateway_is_an_ended_login(
     console: Console, processes: ProcessFactory, tmp_path: Path
 ) -> None:

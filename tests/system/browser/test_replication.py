@@ -56,6 +56,7 @@ def receive_from_a_lost_source() -> None:
     )
 
 
+@pytest.mark.nightly
 async def test_backlog_that_no_worker_has_measured_lately_is_unknown(console: Console) -> None:
     def pause_again() -> None:
         link_id = add_link(make_topic("orders"))

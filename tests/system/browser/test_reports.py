@@ -107,6 +107,7 @@ async def test_create_report_and_apply_its_recommendation(console: Console) -> N
     await expect(page.locator("#recommendations")).to_contain_text("Outdated advice")
 
 
+@pytest.mark.nightly
 async def test_tenant_sees_its_own_topic_without_keys(console: Console) -> None:
     page = console.page
     await run_sync(record_day, date(2025, 3, 5))
@@ -120,6 +121,7 @@ async def test_tenant_sees_its_own_topic_without_keys(console: Console) -> None:
     await expect(page.locator("#no-report")).to_contain_text("No report for Tuesday, March 4")
 
 
+@pytest.mark.nightly
 async def test_peak_of_the_last_minute_is_shown_although_the_segments_changed(console: Console) -> None:
     def record() -> None:
         to_ms = int(time.time() // 60) * 60_000

@@ -268,6 +268,7 @@ async def test_abort_and_retry_an_operation(console: Console) -> None:
     assert console.call("GET", f"{TOPIC}/autoScalePolicy") == {"maxSegments": 8}
 
 
+@pytest.mark.nightly
 async def test_non_partitioned_topic_says_why_it_stays_whole_and_can_be_let_scale(console: Console) -> None:
     page = console.page
     console.call("PUT", "persistent/public/default/orders")

@@ -95,6 +95,7 @@ async def test_search_stop_continue_and_download(console: Console) -> None:
     await expect(rows).to_contain_text(["desk", "lamp"])
 
 
+@pytest.mark.nightly
 async def test_malformed_search_offers_no_retry(console: Console) -> None:
     page = console.page
     console.call("PUT", TOPIC)
@@ -108,6 +109,7 @@ async def test_malformed_search_offers_no_retry(console: Console) -> None:
     await console.screenshot("search-malformed")
 
 
+@pytest.mark.nightly
 async def test_pinned_columns_show_exact_values_or_unknown(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     rows = page.locator("#messages tbody tr")
@@ -147,6 +149,7 @@ async def test_pinned_columns_show_exact_values_or_unknown(console: Console) -> 
     assert [line.split('","')[-4] for line in lines] == ["12345678901234567891", "-5", "2", ""]
 
 
+@pytest.mark.nightly
 async def test_redrive_by_reason_selected_edited_and_remaining(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     for topic in (TOPIC, DEAD):
@@ -201,6 +204,7 @@ async def test_redrive_by_reason_selected_edited_and_remaining(console: Console)
     assert console.call("GET", f"{TOPIC}/subscriptions/audit")["msgBacklog"] == 2
 
 
+@pytest.mark.nightly
 async def test_edited_avro_dead_letter_reaches_apaches_typed_consumer(
     console: Console, live_node: LiveNode
 ) -> None:

@@ -129,6 +129,7 @@ async def test_user_logs_in_and_switches_to_their_namespace(console: Console) ->
     await expect(page).to_have_url(re.compile(r"/login\?next="))
 
 
+@pytest.mark.nightly
 async def test_watch_reconnects_and_ends_with_the_topic(console: Console) -> None:
     page, status = console.page, console.page.locator("#topic-status")
     sockets: list[WebSocketRoute] = []
@@ -180,6 +181,7 @@ async def test_read_only_mode_disables_controls(console: Console, processes: Pro
     await expect(create).to_have_attribute("title", "The server is in read-only mode.")
 
 
+@pytest.mark.nightly
 async def test_navigation_stays_in_view(console: Console) -> None:
     page = console.page
     console.call("PUT", "scalable/public/default/orders")
@@ -195,6 +197,7 @@ async def test_navigation_stays_in_view(console: Console) -> None:
     await expect(page.locator(".tabs [aria-current]")).to_be_in_viewport(ratio=0.9)
 
 
+@pytest.mark.nightly
 async def test_grant_form_suggests_scopes(console: Console) -> None:
     page, suggestions = console.page, console.page.locator("dialog datalist option")
     console.call("PUT", "scalable/public/default/orders")

@@ -54,6 +54,7 @@ async def get_status(console: Console, path: str) -> int:
     return (await console.page.request.get(f"{console.node.url}/admin/v2/{path}")).status
 
 
+@pytest.mark.nightly
 async def test_user_logs_in_and_gets_the_permissions_of_the_groups(
     console: Console, provider: IdentityProvider
 ) -> None:

@@ -25,6 +25,7 @@ def split(console: Console) -> None:
     connection.close()
 
 
+@pytest.mark.nightly
 async def test_rate_is_limited_and_released(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     billing = f"{ORDERS}/subscriptions/billing"
@@ -167,6 +168,7 @@ async def test_subscription_leads_to_its_next_message_and_skips_only_that(consol
     await expect(page.get_by_text("Stored in segment 0 at offset 3.")).to_be_visible()
 
 
+@pytest.mark.nightly
 async def test_consumers_are_shown_with_assignments(console: Console) -> None:
     page, url, token = console.page, console.node.url, console.node.admin_token
     rows = page.locator("#consumers tbody tr")
@@ -223,6 +225,7 @@ async def test_hundreds_of_key_ranges_and_their_blocking_segment_are_shown(conso
     await console.screenshot("blocking-segment")
 
 
+@pytest.mark.nightly
 async def test_job_is_shown_instead_of_consumers(console: Console) -> None:
     console.call("PUT", ORDERS)
     console.call("POST", f"{ORDERS}/messages", [{"value": "order"}] * 40)

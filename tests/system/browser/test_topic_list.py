@@ -74,6 +74,7 @@ async def test_list_pages_selects_and_exports_all_matches(console: Console) -> N
     await expect(page.get_by_role("columnheader", name="Lag")).to_be_in_viewport(ratio=1)
 
 
+@pytest.mark.nightly
 async def test_stale_list_shows_its_age(console: Console) -> None:
     page, link = console.page, console.page.get_by_role("link", name="orders")
     console.call("PUT", "scalable/public/default/orders")
@@ -152,6 +153,7 @@ async def test_bulk_actions_report_each_topic(console: Console) -> None:
     assert console.call("GET", "scalable/public/default/carts/quota")["quota"] == {"messageTtlSeconds": 7_200}
 
 
+@pytest.mark.nightly
 async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     paths = [f"scalable/public/default/{name}" for name in ("carts", "orders" * 20)]
@@ -191,6 +193,7 @@ async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
     await expect(page.locator("#subscriptions tbody tr")).to_have_text([re.compile("dlq-redrive-all")])
 
 
+@pytest.mark.nightly
 async def test_application_is_paused_reset_and_resumed_in_production_only(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     topics = ["public/shop-prod/orders", "acme/shop-staging/orders", "public/default/refunds"]

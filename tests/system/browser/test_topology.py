@@ -330,6 +330,7 @@ async def test_large_topics_are_folded_and_paged(console: Console) -> None:
     await expect(rows).to_have_text([re.compile("#999")])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_drained_segment_needs_no_consumer(console: Console) -> None:
     create_topic(console)

@@ -10,6 +10,7 @@ from tests.support.console import Console
 from tests.system.docs import pages
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("celery_worker_process")
 async def test_tutorial(
     console: Console, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -80,6 +80,7 @@ def test_chart_passes_lint(options: tuple[str, ...]) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "value",
     [

@@ -99,6 +99,7 @@ def test_clients_work_below_the_prefix(serve: Serve, tls: ssl.SSLContext) -> Non
         assert http.delete(f"{TOPIC_PATH}%2Fsubscriptions%2Ffirst").json()["code"] == "invalid_name"
 
 
+@pytest.mark.nightly
 def test_upload_can_exceed_the_limit_of_other_bodies(serve: Serve, tls: ssl.SSLContext) -> None:
     headers = {"Authorization": f"Bearer {token('admin')}"}
     with httpx.Client(base_url=serve("/mq"), headers=headers, verify=tls, timeout=WAIT_SECONDS) as http:

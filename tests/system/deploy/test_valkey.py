@@ -127,6 +127,7 @@ def test_unix_socket(processes: ProcessFactory, servers: Servers) -> None:
         assert list(valkey.info("keyspace")) == ["db2"]
 
 
+@pytest.mark.nightly
 async def test_clients_reconnect_with_renewed_certificates(
     servers: Servers, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:

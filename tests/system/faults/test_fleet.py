@@ -51,6 +51,7 @@ def competing_work(node: LiveNode) -> Iterator[None]:
         scraping.result()
 
 
+@pytest.mark.nightly
 def test_every_consumer_resumes_after_a_restart_and_a_kill(processes: ProcessFactory) -> None:
     def send(value: bytes) -> None:
         for topic in topics:

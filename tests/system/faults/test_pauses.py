@@ -36,6 +36,7 @@ def resume_on_exit(events: list[Event]) -> Iterator[None]:
             os.kill(event.pid, signal.SIGCONT)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", [OperationKind.SPLIT, OperationKind.MERGE])
 @pytest.mark.expected_errors(PAUSED_CLIENT, DATABASE_OUTAGE)
 def test_worker_paused_past_its_lease_changes_nothing(

@@ -44,6 +44,7 @@ def read_fixes() -> dict[str, str]:
     return {each.details["cause"]: each.fix for each in findings if each.details["cause"] != "spark"}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("command", "status", "reason"),
     [
@@ -90,6 +91,7 @@ def test_worker_and_beat_report_that_they_cannot_use_valkey(
     wait_until(lambda: read_statuses("worker", "beat") == {"healthy"}, timeout_seconds=WAIT_SECONDS)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.expected_errors("maxmemory")
 def test_webhook_hears_that_valkey_is_full(processes: ProcessFactory, url: str, valkey: redis.Redis) -> None:
@@ -104,6 +106,7 @@ def test_webhook_hears_that_valkey_is_full(processes: ProcessFactory, url: str, 
     valkey.config_set("maxmemory", 0)
 
 
+@pytest.mark.nightly
 def test_worker_reports_that_all_its_threads_stay_busy(
     processes: ProcessFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -106,6 +106,7 @@ async def test_installation_recovers_from_silent_servers(
             execute("DROP SCHEMA broker CASCADE")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.expected_errors(DATABASE_OUTAGE, VALKEY_OUTAGE, SILENT_VALKEY)
 async def test_slow_connections_are_kept_and_silent_ones_replaced(

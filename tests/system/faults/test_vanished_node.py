@@ -73,6 +73,7 @@ async def test_every_client_moves_to_another_node(processes: ProcessFactory) -> 
             )
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux", reason="Dropping packets needs IP_MINTTL.")
 async def test_request_leaves_a_lost_host_behind_one_address(live_node: LiveNode) -> None:
     async with (

@@ -204,6 +204,7 @@ def test_flight_windows_are_exact_after_a_kill_and_a_rescale(
         scenario.run_live(closed, restart=restart)
 
 
+@pytest.mark.nightly
 def test_windows_by_the_values_are_exact_on_a_bulk_load(flink: Cluster, topic: Topic) -> None:
     topic.split(0, 10_000, 30_000, 50_000)
     topic.load(range(6_000))
@@ -216,6 +217,7 @@ def test_windows_by_the_values_are_exact_on_a_bulk_load(flink: Cluster, topic: T
     assert job.results() == [[start, 100] for start in range(0, 12_000, 100)]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("readers", "assigner"), [(1, None), (3, "number")])
 def test_old_events_wait_for_those_that_they_overtook(
     flink: Cluster, topic: Topic, readers: int, assigner: str | None
@@ -237,6 +239,7 @@ def test_old_events_wait_for_those_that_they_overtook(
     assert re.search(r"offset 1 of segment 3 .* is 100 ms out of order", flink.log.read_text())
 
 
+@pytest.mark.nightly
 def test_watermark_follows_the_storage_times_within_a_backlog(flink: Cluster, topic: Topic) -> None:
     for number, seconds_ago in ((5_001, 900), (1_001, 850), (6_001, 700)):
         topic.store_number(0, number, seconds_ago=seconds_ago, copies=1_500)
@@ -246,12 +249,14 @@ def test_watermark_follows_the_storage_times_within_a_backlog(flink: Cluster, to
     assert [time_ms for _, time_ms in job.written("watermark")] == [5_000, 6_000]
 
 
+@pytest.mark.nightly
 def test_current_events_do_not_wait(flink: Cluster, topic: Topic) -> None:
     topic.store_number(0, now_ms := milliseconds(database_now()))
     job = flink.submit(topic.source(setMaxOutOfOrderness=599_999, setMaxSendDelay=3_600_000))
     assert wait_until(lambda: watermark(job)) == now_ms - 600_000
 
 
+@pytest.mark.nightly
 def test_live_load_with_and_without_keys_is_exact_across_a_merge(flink: Cluster, topic: Topic) -> None:
     topic.split(0, 5_000)
     job = flink.submit(topic.source(setMaxOutOfOrderness=0), readers=2)
@@ -268,6 +273,7 @@ def test_live_load_with_and_without_keys_is_exact_across_a_merge(flink: Cluster,
     wait_until(lambda: watermark(job) == 11_999)
 
 
+@pytest.mark.nightly
 def test_savepoint_keeps_a_timestamp_that_waits(flink: Cluster, topic: Topic) -> None:
     patient = topic.source(setMaxOutOfOrderness=0, setMaxSendDelay=3_600_000)
     with Producer(topic.node.url, topic.name, topic.node.admin_token) as producer:
@@ -280,6 +286,7 @@ def test_savepoint_keeps_a_timestamp_that_waits(flink: Cluster, topic: Topic) ->
     assert wait_until(lambda: watermark(restored)) == 2_000
 
 
+@pytest.mark.nightly
 def test_savepoint_keeps_its_watermark_unless_the_assigner_is_new(flink: Cluster, topic: Topic) -> None:
     topic.load([1_001])
     by_publish_time = flink.submit(topic.source(setMaxOutOfOrderness=0))
@@ -293,6 +300,7 @@ def test_savepoint_keeps_its_watermark_unless_the_assigner_is_new(flink: Cluster
     assert wait_until(lambda: watermark(restored)) == 2_000
 
 
+@pytest.mark.nightly
 def test_assigner_can_give_no_timestamp_or_fail_the_job(flink: Cluster, topic: Topic) -> None:
     topic.store(encode_batch([Record(None, None)], published_at_ms=9_000))
     topic.load([1_001])
@@ -339,6 +347,7 @@ def test_pending_records_grow_while_the_job_is_stuck(flink: Cluster, topic: Topi
     wait_until(lambda: job.pending_records() == pytest.approx(31_000, abs=200), "the new messages")
 
 
+@pytest.mark.nightly
 def test_reader_merges_segments_by_time_for_the_jobs_own_strategy(flink: Cluster, topic: Topic) -> None:
     topic.split(0)
     sent = list(filter(key_of, range(1, 500)))
@@ -348,6 +357,7 @@ def test_reader_merges_segments_by_time_for_the_jobs_own_strategy(flink: Cluster
     wait_until(lambda: watermark(job) == sent[-1] - 11)
 
 
+@pytest.mark.nightly
 def test_restored_job_has_its_watermark_without_a_new_message(flink: Cluster, topic: Topic) -> None:
     topic.send([1_000])
     first = flink.submit(topic.source(setMaxOutOfOrderness=99))
@@ -357,6 +367,7 @@ def test_restored_job_has_its_watermark_without_a_new_message(flink: Cluster, to
     assert numbers(second) == []
 
 
+@pytest.mark.nightly
 def test_future_timestamp_closes_no_future_window(flink: Cluster, topic: Topic) -> None:
     wrong = [Record(None, b"0", event_time_ms=2**50)]
     topic.store(encode_batch(wrong, published_at_ms=1_001))
@@ -367,6 +378,7 @@ def test_future_timestamp_closes_no_future_window(flink: Cluster, topic: Topic) 
     assert watermark(job) <= time.time() * 1000
 
 
+@pytest.mark.nightly
 def test_idle_topic_does_not_hold_back_another(flink: Cluster, topic: Topic) -> None:
     quiet = Topic(topic.node, "quiet")
     topic.send([1_001])
@@ -398,6 +410,7 @@ def test_overlapping_transactions_do_not_stall_a_reader(flink: Cluster, topic: T
         transactions[-1].abort()
 
 
+@pytest.mark.nightly
 def test_job_starts_at_a_time_or_at_the_end(flink: Cluster, topic: Topic, admin: Admin) -> None:
     topic.send([0])
     time.sleep(0.002)  # Storage times are compared in milliseconds.
@@ -445,6 +458,7 @@ def test_every_batch_version_is_decoded(flink: Cluster, topic: Topic, kind: Any)
         assert (found["segmentId"], found["offset"], found["publishedAtMs"]) == (0, offset, 9)
 
 
+@pytest.mark.nightly
 def test_schema_gets_values_but_no_ciphertext(flink: Cluster, topic: Topic) -> None:
     topic.send([1])
     job = flink.submit(topic.source(), kind="values")
@@ -453,6 +467,7 @@ def test_schema_gets_values_but_no_ciphertext(flink: Cluster, topic: Topic) -> N
     assert_fails(job, "(?s)offset 1 of segment 0.*encrypted")
 
 
+@pytest.mark.nightly
 def test_damaged_batch_fails_the_job_until_it_is_skipped(flink: Cluster, topic: Topic, admin: Admin) -> None:
     for value in "123":
         append(topic.record, 0, value)
@@ -558,6 +573,7 @@ def test_job_survives_a_database_restart_but_not_a_rollback(flink: Cluster, topi
 # Options and connections
 
 
+@pytest.mark.nightly
 def test_invalid_options_are_refused(flink: Cluster, topic: Topic) -> None:
     for name, value, message in (
         ("setUrl", "pulsar://localhost:6650", "node URL must look like"),
@@ -572,6 +588,7 @@ def test_invalid_options_are_refused(flink: Cluster, topic: Topic) -> None:
             flink.submit(topic.source(**{name: value}))
 
 
+@pytest.mark.nightly
 def test_refused_job_is_not_restarted(flink: Cluster, topic: Topic) -> None:
     for name, value, message in (
         ("setToken", "wrong", "unauthenticated: "),
@@ -582,6 +599,7 @@ def test_refused_job_is_not_restarted(flink: Cluster, topic: Topic) -> None:
         assert_fails(flink.submit(topic.source(**{name: value}), settings=RESTARTS), message)
 
 
+@pytest.mark.nightly
 def test_rate_limit_only_slows_the_job(flink: Cluster, topic: Topic, admin: Admin) -> None:
     admin.set_limits("public/default", {"deliveryMessagesPerSecond": 100})
     job, sent = flink.submit(topic.source(setRetryTimeout=0)), 0
@@ -590,6 +608,7 @@ def test_rate_limit_only_slows_the_job(flink: Cluster, topic: Topic, admin: Admi
         assert sorted(numbers(job, at_least=sent)) == list(range(sent))
 
 
+@pytest.mark.nightly
 def test_restarted_tasks_use_a_rotated_token(flink: Cluster, topic: Topic, tmp_path: Path) -> None:
     path = tmp_path / "token"
     path.write_text(f"{token(ROLE)}\n")
@@ -605,6 +624,7 @@ def test_restarted_tasks_use_a_rotated_token(flink: Cluster, topic: Topic, tmp_p
     assert sorted(numbers(job, at_least=200)) == sorted(2 * [*range(100)])
 
 
+@pytest.mark.nightly
 def test_job_uses_mutual_tls_and_fails_over(
     flink: Cluster,
     topic: Topic,

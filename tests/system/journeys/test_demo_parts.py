@@ -161,6 +161,7 @@ def test_all_flights_can_be_read() -> None:
         next(read_flights(0))
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_weather_is_ordered_and_keyed_by_airport() -> None:
     rows = [(event.key, json.loads(event.value)) for event in read_weather(TOTAL_OBSERVATIONS)]
@@ -210,6 +211,7 @@ def test_rates_cross_policy_thresholds(events: int, stream: Stream) -> None:
         assert plan.hot_rate <= 12
 
 
+@pytest.mark.nightly
 async def test_demo_does_not_wait_for_a_forbidden_merge(
     live_node: LiveNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

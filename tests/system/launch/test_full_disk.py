@@ -119,6 +119,7 @@ def external(volume: Path, sandbox: MigratedSandbox) -> Iterator[ProcessFactory]
     sandbox.execute("DROP TABLESPACE small")
 
 
+@pytest.mark.nightly
 @pytest.mark.expected_errors(f"No space left on device|{DATABASE_OUTAGE}")
 def test_full_external_disk_is_reported_until_it_has_space(volume: Path, external: ProcessFactory) -> None:
     node, filler = external.node(), volume / "filler"

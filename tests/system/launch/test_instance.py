@@ -100,6 +100,7 @@ def test_node_restarts_independently_on_its_reserved_port(launched: Launched) ->
     others.release()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("option", ["--nodes", "--workers"])
 @pytest.mark.parametrize("number", ["0", "-1", "17", "two"])
 def test_invalid_process_count_is_rejected(
@@ -134,6 +135,7 @@ def test_two_instances_start_concurrently(launched: Launched, tmp_path: Path) ->
     assert marked(second.mark) == []
 
 
+@pytest.mark.nightly
 def test_port_in_use_is_reported_with_hint(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])

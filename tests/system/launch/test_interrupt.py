@@ -47,6 +47,7 @@ def python(*arguments: str, path: Path = ROOT, blocked: bool = False) -> subproc
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "name",
     ["sitecustomize", "argparse", "launch.commands", "launch.demo", "django.http.request", "scalable.replay"],

@@ -28,6 +28,7 @@ def mint(**environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("has_secret", [True, False])
 def test_token_secret_is_required(has_secret: bool) -> None:
     run = mint(SCALABLE_TOKEN_SECRET=TOKEN_SECRET) if has_secret else mint()

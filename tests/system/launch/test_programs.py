@@ -159,6 +159,7 @@ def test_interrupted_installation_is_replaced() -> None:
     subprocess.run([install() / "bin" / "hello"], check=True, capture_output=True)
 
 
+@pytest.mark.nightly
 def test_failed_download_has_a_remedy_and_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as offline:
         disconnect(offline)
@@ -169,6 +170,7 @@ def test_failed_download_has_a_remedy_and_is_retried(monkeypatch: pytest.MonkeyP
     assert (install() / "bin" / "hello").exists()
 
 
+@pytest.mark.nightly
 def test_stalled_download_starts_again(
     mirror: Mirror, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -178,6 +180,7 @@ def test_stalled_download_starts_again(
     assert "the download made no progress for 2 s" in capfd.readouterr().err
 
 
+@pytest.mark.nightly
 def test_download_that_always_stalls_fails(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(programs, "SILENCE_SECONDS", (0.5, 0.5))
     mirror.stall_count = 2

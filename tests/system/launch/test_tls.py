@@ -161,6 +161,7 @@ def test_invalid_tls_files_fail_before_startup(
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("days", [-2, 2])
 def test_certificate_outside_validity_period_is_rejected(authority: Authority, days: int) -> None:
     node = authority.issue("node", *LOCAL, later=datetime.timedelta(days=days))
@@ -261,6 +262,7 @@ def test_pulsar_client_is_identified_by_its_certificate(
         mapped.read_to_end()
 
 
+@pytest.mark.nightly
 def test_ports_and_clients_move_to_another_authority_without_a_restart(
     processes: ProcessFactory,
     service_environment: dict[str, str],

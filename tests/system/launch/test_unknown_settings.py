@@ -19,6 +19,7 @@ TYPO = {"SCALABLE_READONLY": "hunter2"}
 WARNING = "Ignoring unknown setting SCALABLE_READONLY. Did you mean SCALABLE_READ_ONLY?"
 
 
+@pytest.mark.nightly
 def test_node_worker_and_beat_warn_once(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -42,6 +43,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.nightly
 def test_launcher_warns_before_startup(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])

@@ -226,6 +226,7 @@ def test_sought_position_serves_its_reader_once_on_any_connection(
     assert [find_first_offset(), find_first_offset()] == [0 if has_expired else 1, 0]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("first_ms", [1_000, 4_000_000_000_000], ids=["behind", "ahead"])
 def test_seek_by_time_follows_the_producers_clock(
@@ -282,6 +283,7 @@ def test_go_client_must_force_the_deletion_of_a_dead_letter_subscription(live_no
         client.request(commands.Unsubscribe(consumer_id=1, request_id=7, force=True), commands.Success)
 
 
+@pytest.mark.nightly
 def test_failover_consumers_learn_who_is_active(
     client: RawClient, live_node: LiveNode, topic: TopicRecord
 ) -> None:
@@ -295,6 +297,7 @@ def test_failover_consumers_learn_who_is_active(
     assert client.expect(commands.ActiveConsumerChange).is_active
 
 
+@pytest.mark.nightly
 def test_reader_of_a_segment_reaches_its_end_and_starts_no_timestamps(
     client: RawClient, topic: TopicRecord
 ) -> None:
@@ -324,6 +327,7 @@ def test_reader_needs_only_the_read_permission_and_loses_it_at_once(
         client.expect(commands.CloseConsumer)
 
 
+@pytest.mark.nightly
 def test_unsupported_consumers_are_refused_with_a_reason(client: RawClient, topic: TopicRecord) -> None:
     def refusal(**fields: Any) -> str:
         error = client.request(build_subscribe(topic, **fields), commands.Error)

@@ -105,6 +105,7 @@ def test_cumulative_acknowledgements_hide_no_later_message(
     wait_until_drained(admin, topic)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [Type.Exclusive, Type.Failover, Type.Shared], ids=str)
 def test_acknowledging_by_count_passes_a_split_and_a_merge(
     client: Any, admin: Admin, topic: TopicRecord, kind: Any
@@ -190,6 +191,7 @@ def test_rewind_after_a_cumulative_acknowledgement_within_a_resumed_batch_skips_
     wait_until_drained(admin, topic)
 
 
+@pytest.mark.nightly
 def test_standby_takes_over_from_a_failover_consumer(client: Any, topic: TopicRecord) -> None:
     first, second = (subscribe(client, topic, Type.Failover) for _ in range(2))
     with pytest.raises(pulsar.ConsumerBusy):
@@ -200,6 +202,7 @@ def test_standby_takes_over_from_a_failover_consumer(client: Any, topic: TopicRe
     assert numbers(receive(second, 4)) == [6, 7, 8, 9]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [Type.Shared, Type.KeyShared], ids=["shared", "key_shared"])
 def test_consumers_share_the_messages(client: Any, admin: Admin, topic: TopicRecord, kind: Any) -> None:
     consumers = [
@@ -248,6 +251,7 @@ def test_reader_is_refused_the_id_of_a_remainder(client: Any, admin: Admin) -> N
     assert numbers(receive(consumer, 5)) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.nightly
 def test_reader_starts_at_any_id_and_knows_the_end(client: Any, topic: TopicRecord) -> None:
     def read_all(start: Any, **options: Any) -> list[Any]:
         reader, messages = client.create_reader(name_of(topic), start, **options), []
@@ -290,6 +294,7 @@ def test_sought_message_does_not_block_its_key_in_a_busy_consumer(client: Any) -
     assert 0 not in received
 
 
+@pytest.mark.nightly
 def test_lowered_message_limit_applies_only_to_new_messages(processes: ProcessFactory) -> None:
     topic, value = make_topic(segments=1), bytes(7 * 1024 * 1024)
     batch = encode_batch([Record("k", value)], published_at_ms=0)
@@ -308,6 +313,7 @@ def test_lowered_message_limit_applies_only_to_new_messages(processes: ProcessFa
             assert sorted(len(each.data()) for each in receive(consumer, 2)) == [4, len(value)]
 
 
+@pytest.mark.nightly
 def test_consumer_follows_an_operator_who_seeks_and_retention_that_trims(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -364,6 +370,7 @@ def test_node_renews_every_claim_of_a_shared_consumer(processes: ProcessFactory)
         assert prepared.execute("SELECT DISTINCT deliveries FROM segment_pending") == [(1,)]
 
 
+@pytest.mark.nightly
 def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> None:
     short_claims = {"SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS": "3"}
     leader, other = (processes.node(**QUICK_FAILOVER, **short_claims) for _ in range(2))
@@ -389,6 +396,7 @@ def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> Non
             take_from_all([consumer], 100)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
 def test_skip_repeats_no_unacknowledged_message(client: Any, admin: Admin, kind: Any) -> None:
     topic = make_topic(segments=1)
@@ -406,6 +414,7 @@ def test_skip_repeats_no_unacknowledged_message(client: Any, admin: Admin, kind:
     wait_until(lambda: admin.get_subscription(topic.name, "s")["msgBacklog"] == 0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
 def test_clearing_the_backlog_repeats_no_later_message(client: Any, admin: Admin, kind: Any) -> None:
     def read_before_a_delivery(*args: Any) -> Backlog:
@@ -426,6 +435,7 @@ def test_clearing_the_backlog_repeats_no_later_message(client: Any, admin: Admin
     assert admin.get_subscription(topic.name, "s")["msgBacklog"] == 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
 def test_cleared_backlog_is_not_delivered_beyond_the_prefetch(client: Any, admin: Admin, kind: Any) -> None:
     topic = make_topic(segments=1)

@@ -115,6 +115,7 @@ def test_another_connection_of_the_role_commits_sends_that_span_a_split(
     assert [each.message_id.entry_id for each in client.take_entries(2)] == [first.entry_id, last.entry_id]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "sub_type", [SubType.EXCLUSIVE, SubType.FAILOVER, SubType.SHARED, SubType.KEY_SHARED]
 )
@@ -138,6 +139,7 @@ def test_message_returns_after_an_abort_and_is_committed_once(
     assert client.acknowledge(second, transaction=client.begin()).error == CONFLICT
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("sub_type", [SubType.EXCLUSIVE, SubType.KEY_SHARED])
 @pytest.mark.parametrize("aborts", [False, True])
 def test_next_consumer_waits_for_the_outcome(
@@ -177,6 +179,7 @@ def test_cumulative_acknowledgement_covers_earlier_segments_and_part_of_a_batch(
     assert acknowledge(transaction=client.begin()).error == CONFLICT
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("sub_type", [SubType.EXCLUSIVE, SubType.SHARED])
 @pytest.mark.parametrize("ack_sets", [(0b110, 0b101, 0b011), (0b110, 0b100, 0)], ids=["java", "go"])
 def test_transactions_share_a_batch(
@@ -206,6 +209,7 @@ def test_key_shared_consumer_retries_at_once_and_continues_after_a_split(
     assert EntryId(0, following.entry_id).segment_id == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("aborts", [False, True])
 def test_key_shared_transaction_spans_a_split(
     client: Client, topic: TopicRecord, admin: Admin, aborts: bool
@@ -226,6 +230,7 @@ def test_key_shared_transaction_spans_a_split(
     assert backlog(admin, topic) == 0
 
 
+@pytest.mark.nightly
 def test_key_shared_consumer_fills_its_transaction_before_it_shares_the_segment(
     live_node: LiveNode, client: Client, topic: TopicRecord, admin: Admin
 ) -> None:
@@ -244,6 +249,7 @@ def test_key_shared_consumer_fills_its_transaction_before_it_shares_the_segment(
         assert offsets(other.take_entries(1))[0] > 20
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("aborts", [False, True])
 def test_overlapping_transactions_get_more_messages_during_a_division(
     live_node: LiveNode, client: Client, topic: TopicRecord, admin: Admin, aborts: bool
@@ -282,6 +288,7 @@ def test_seek_fails_the_commit(client: Client, topic: TopicRecord, admin: Admin)
     assert (refusal.error, backlog(admin, topic)) == (CONFLICT, 1)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_commit_that_the_database_delays_gets_the_error_that_java_retries(client: Client) -> None:
     transaction = client.begin()
@@ -299,6 +306,7 @@ def test_reader_cannot_acknowledge_in_a_transaction(client: Client, topic: Topic
     assert refusal.error == ServerError.NOT_ALLOWED
 
 
+@pytest.mark.nightly
 def test_delayed_messages_are_committed_across_a_division(
     live_node: LiveNode, client: Client, topic: TopicRecord, admin: Admin
 ) -> None:

@@ -68,6 +68,7 @@ def test_messages_arrive_at_their_delivery_times(client: Any, admin: Admin, topi
     assert (heads.messages, heads.complete) == ((), True)
 
 
+@pytest.mark.nightly
 def test_delayed_messages_survive_joins_splits_and_merges_and_hold_up_nothing(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -96,6 +97,7 @@ def test_delayed_messages_survive_joins_splits_and_merges_and_hold_up_nothing(
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.nightly
 def test_messages_that_become_due_during_joins_and_a_split_arrive_once(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -172,6 +174,7 @@ def test_sdk_consumer_that_takes_over_gets_delayed_messages_before_their_descend
         consumer = subscribe(client, topic)
 
 
+@pytest.mark.nightly
 def test_delayed_messages_are_not_lag(client: Any, admin: Admin, topic: TopicRecord) -> None:
     consumer = subscribe(client, topic)
     send_mixed(topic, range(10))
@@ -188,6 +191,7 @@ def test_delayed_messages_are_not_lag(client: Any, admin: Admin, topic: TopicRec
     assert (levels.lag_ms, list(levels.waits)) == (0, [])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [pulsar.ConsumerType.Exclusive, pulsar.ConsumerType.KeyShared], ids=str)
 def test_rejoin_keeps_delayed_messages(client: Any, admin: Admin, topic: TopicRecord, kind: Any) -> None:
     consumers = [subscribe(client, topic) for _ in range(2)]
@@ -207,6 +211,7 @@ def test_rejoin_keeps_delayed_messages(client: Any, admin: Admin, topic: TopicRe
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.nightly
 def test_seek_delays_messages_again(client: Any, admin: Admin, topic: TopicRecord) -> None:
     consumer = subscribe(client, topic)
     prompt, delayed = send_mixed(topic, range(10))
@@ -220,6 +225,7 @@ def test_seek_delays_messages_again(client: Any, admin: Admin, topic: TopicRecor
     wait_until_pending(topic, len(delayed))
 
 
+@pytest.mark.nightly
 def test_delayed_messages_survive_a_killed_node(processes: ProcessFactory) -> None:
     doomed, topic = processes.node(**QUICK_FAILOVER), make_topic(segments=1)
     with connect(doomed) as client:

@@ -120,6 +120,7 @@ def test_lease_of_a_segment_refuses_a_rest_publish(
         admin.publish_messages("orders", [{"value": "rest"}])
 
 
+@pytest.mark.nightly
 def test_waiting_producers_take_over_in_order(first: RawClient, second: RawClient) -> None:
     enter(first, EXCLUSIVE, producer_name="leader")
     for number in (1, 2, 3):
@@ -135,6 +136,7 @@ def test_waiting_producers_take_over_in_order(first: RawClient, second: RawClien
     send(second, single_entry(b"a"), producer_id=2)
 
 
+@pytest.mark.nightly
 def test_fencing_ends_the_waiting_producers(first: RawClient, second: RawClient) -> None:
     enter(first, SHARED)
     assert not enter(second, WAITING).producer_ready
@@ -156,6 +158,7 @@ def test_producer_can_return_until_it_is_replaced(first: RawClient, second: RawC
         assert refusal(second, mode, **same) == ServerError.PRODUCER_FENCED
 
 
+@pytest.mark.nightly
 def test_segments_holder_gets_its_child(topic: TopicRecord, first: RawClient, second: RawClient) -> None:
     enter(first, EXCLUSIVE, PARENT, producer_name="p-seg-0")
     drive(request(OperationKind.SPLIT, topic))
@@ -196,6 +199,7 @@ def test_database_refuses_a_replaced_holder_even_after_its_successor_has_left(to
         appends.append(topic.name, late)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_waiting_producer_takes_over_from_a_killed_node(processes: ProcessFactory) -> None:
     doomed, survivor = processes.node(), processes.node()

@@ -129,6 +129,7 @@ def test_skip_repeats_no_other_message_of_its_key(
     assert process([consumer], 1) == [3 * KEYS]
 
 
+@pytest.mark.nightly
 def test_consumer_that_acknowledges_by_count_passes_splits(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -169,6 +170,7 @@ def acknowledge_all(held: dict[Any, list[Any]]) -> None:
             consumer.acknowledge(message)
 
 
+@pytest.mark.nightly
 def test_joiner_gets_the_keys_that_a_slow_consumer_has_not_received(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -182,6 +184,7 @@ def test_joiner_gets_the_keys_that_a_slow_consumer_has_not_received(
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.nightly
 def test_consumers_that_commit_rarely_read_on_through_a_merge(client: Any, admin: Admin) -> None:
     topic = make_topic(segments=2)
     held: dict[Any, list[Any]] = {subscribe(client, topic, receiver_queue_size=20): [] for _ in range(2)}
@@ -198,6 +201,7 @@ def test_consumers_that_commit_rarely_read_on_through_a_merge(client: Any, admin
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.nightly
 def test_pause_across_a_split_adds_no_ranges(client: Any, admin: Admin, topic: TopicRecord) -> None:
     consumer = subscribe(client, topic)
     send(client, topic, range(KEYS))
@@ -264,6 +268,7 @@ def test_held_messages_return_when_their_consumer_leaves(
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.nightly
 def test_other_keys_run_while_a_pending_backlog_clears(client: Any, admin: Admin, topic: TopicRecord) -> None:
     first = subscribe(client, topic, receiver_queue_size=4)
     old, new = range(0, 400 * KEYS, KEYS), range(400 * KEYS, 403 * KEYS)
@@ -314,6 +319,7 @@ def test_seek_takes_back_held_messages(client: Any, admin: Admin, topic: TopicRe
         done.update(process(list(held), 1))
 
 
+@pytest.mark.nightly
 def test_replicas_with_one_name_take_over_their_registrations_after_a_failover(
     processes: ProcessFactory,
 ) -> None:
@@ -339,6 +345,7 @@ def test_seek_moves_the_ranges_of_all_consumers(client: Any, admin: Admin, topic
     assert by_key(process(consumers, 50)) == by_key(range(50))
 
 
+@pytest.mark.nightly
 def test_consumer_that_acknowledges_nothing_receives_everything(client: Any, topic: TopicRecord) -> None:
     send(client, topic, range(1_500), batch_messages=100, block_if_queue_full=True)
     assert numbers(receive(subscribe(client, topic, receiver_queue_size=100), 1_500)) == list(range(1_500))
@@ -361,6 +368,7 @@ def test_failover_consumer_gets_what_divided_cursors_have_left(
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.nightly
 def test_second_consumer_of_an_exclusive_subscription_stands_by(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:

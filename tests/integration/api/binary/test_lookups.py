@@ -49,6 +49,7 @@ def test_topics_are_created_only_under_the_policy(live_node: LiveNode) -> None:
         assert list(client.request(listing, commands.GetTopicsOfNamespaceResponse).topics) == [CLASSIC]
 
 
+@pytest.mark.nightly
 def test_client_with_an_http_url_uses_a_partitioned_topic_as_a_whole(live_node: LiveNode) -> None:
     path = "/admin/v2/persistent/public/default/orders/partitions"
     plain_http.request("PUT", live_node.url + path, headers=live_node.headers, json=3).raise_for_status()
@@ -62,6 +63,7 @@ def test_client_with_an_http_url_uses_a_partitioned_topic_as_a_whole(live_node: 
         client.shutdown()
 
 
+@pytest.mark.nightly
 def test_client_with_an_http_url_creates_a_deleted_topic_again(live_node: LiveNode, admin: Admin) -> None:
     admin.set_auto_creation(NAMESPACE, True)
     admin.delete_topic(make_topic("orders").name)
@@ -73,6 +75,7 @@ def test_client_with_an_http_url_creates_a_deleted_topic_again(live_node: LiveNo
         client.shutdown()
 
 
+@pytest.mark.nightly
 def test_listener_name_is_refused(live_node: LiveNode) -> None:
     make_topic("orders")
     lookup = commands.Lookup(topic=CLASSIC, request_id=1, advertised_listener_name="inside")
@@ -142,6 +145,7 @@ def watch_as(client: RawClient, request_id: int, session_id: int) -> bool:
     return bool(client.request(watch, commands.ScalableTopicUpdate).dag.segments)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("request_id", "session_id"), [(OLD_V5 + 9, 2), (NEW_V5, 1)])
 def test_reconnected_v5_watch_does_not_create_a_deleted_topic(
     live_node: LiveNode, admin: Admin, request_id: int, session_id: int
@@ -155,6 +159,7 @@ def test_reconnected_v5_watch_does_not_create_a_deleted_topic(
         assert watch_as(client, request_id, session_id)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_v5_client_creates_a_deleted_topic_only_after_closing_its_consumer(
     live_node: LiveNode, admin: Admin, is_closed: bool
@@ -185,6 +190,7 @@ def watch_pattern(pattern: str) -> commands.WatchTopicList:
     return commands.WatchTopicList(request_id=1, watcher_id=7, namespace=NAMESPACE, topics_pattern=pattern)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "pattern",
     [
@@ -248,6 +254,7 @@ def test_pattern_gets_only_the_dead_letter_topics_that_it_asks_for(live_node, ad
         assert len(plain_http.request("GET", path + query, headers=live_node.headers).json()) == count
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("pattern", ["(?!a)(.*)*!", "(", "a" * 1_025], ids=["slow", "invalid", "long"])
 def test_unusable_pattern_is_refused(live_node: LiveNode, admin: Admin, pattern: str) -> None:
     admin.create_topic("a" * 100)
@@ -265,6 +272,7 @@ def test_pattern_watch_needs_access_to_the_namespace(live_node: LiveNode, admin:
         assert not client.read_to_end()
 
 
+@pytest.mark.nightly
 def test_refusal_is_logged_with_its_reason(live_node: LiveNode) -> None:
     role = uuid4().hex
     with RawClient(live_node.binary_url, role) as client:
@@ -292,6 +300,7 @@ def test_dag_watch_follows_a_split_and_the_deletion(live_node: LiveNode) -> None
     )
 
 
+@pytest.mark.nightly
 def test_dag_watch_that_cannot_reach_the_database_makes_its_client_reconnect(live_node: LiveNode) -> None:
     make_topic("orders")
     with RawClient(live_node.binary_url) as client, transaction.atomic(), connection.cursor() as cursor:
@@ -338,6 +347,7 @@ def test_watches_need_their_grant_throughout(live_node: LiveNode) -> None:
         assert client.read_to_end() == []
 
 
+@pytest.mark.nightly
 def test_every_node_names_the_same_leader_and_placement(processes: ProcessFactory) -> None:
     nodes = [processes.node(SCALABLE_NODE_TIMEOUT_SECONDS="120") for _ in range(2)]
     make_topic("orders", segments=8)

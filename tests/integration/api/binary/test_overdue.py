@@ -59,6 +59,7 @@ def test_v5_consumer_that_holds_up_a_split_is_told_and_keeps_its_keys(node: Live
         assert client.wait_for_segments(2) == [1, 2]
 
 
+@pytest.mark.nightly
 def test_v5_consumer_that_reconnects_during_a_division_keeps_its_keys(live_node: LiveNode) -> None:
     topic = make_stream(20)
     with V5Client(live_node.binary_url, topic, "b") as other:
@@ -138,6 +139,7 @@ def test_v5_consumer_whose_last_acknowledgement_was_lost_gets_one_entry_again(li
         assert not client.list_received(commands.Deliver)
 
 
+@pytest.mark.nightly
 def test_lost_acknowledgement_does_not_hold_up_a_handover(live_node: LiveNode, admin: Admin) -> None:
     topic = make_stream(1)
     with V5Client(live_node.binary_url, topic) as first, V5Client(live_node.binary_url, topic, "b") as second:

@@ -97,6 +97,7 @@ def test_segment_producer_is_told_of_the_seal(client: RawClient, topic: TopicRec
     assert len(read_all(topic)) == 40
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("end", ["closed", "sealed", "disconnected", "named"])
 def test_watermarks_wait_unless_the_producer_is_known_to_have_finished(
     live_node: LiveNode, admin: Admin, topic: TopicRecord, end: str
@@ -217,6 +218,7 @@ def test_concurrent_transactions_share_commits_but_no_sequence_id(
     assert len({database_transaction for _, database_transaction in rows}) <= 2
 
 
+@pytest.mark.nightly
 def test_unsupported_producers_are_refused_with_a_reason(client: RawClient, topic: TopicRecord) -> None:
     for name, fields, reason in (
         ("non-persistent://public/default/orders", {}, "non-persistent"),
@@ -230,6 +232,7 @@ def test_unsupported_producers_are_refused_with_a_reason(client: RawClient, topi
     assert refusal(client, CLASSIC, producer_name="p", producer_id=2).error == ServerError.PRODUCER_BUSY
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("version", "code"),
     [(JAVA, ServerError.NOT_ALLOWED), (CPP, ServerError.CHECKSUM), (NODE_JS, ServerError.CHECKSUM)],
@@ -332,6 +335,7 @@ def test_full_quota_closes_the_producer_and_refuses_it(
     assert refusal(client, CLASSIC).error == ServerError.QUOTA_EXCEEDED
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_rate_limit_delays_entries_but_not_closing(
     live_node: LiveNode, client: RawClient, admin: Admin, topic: TopicRecord
@@ -370,6 +374,7 @@ def test_rate_limit_delays_entries_but_not_closing(
     assert 0 < receipts < 30
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_closing_succeeds_although_the_database_fails(client: RawClient, topic: TopicRecord) -> None:
     open_producer(client, SEGMENT)
@@ -401,6 +406,7 @@ def test_producer_needs_its_grant_throughout(live_node: LiveNode, admin: Admin, 
     assert read_all(topic) == ["a"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["QUEUE", "STREAM"])
 def test_initial_subscription_may_belong_to_another_role(
     live_node: LiveNode, admin: Admin, topic: TopicRecord, kind: Any
@@ -415,6 +421,7 @@ def test_initial_subscription_may_belong_to_another_role(
     assert found == {"inspect": ("inspector",), "new": (role,)}
 
 
+@pytest.mark.nightly
 def test_initial_subscription_is_created_at_the_limit(
     client: RawClient, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -427,6 +434,7 @@ def test_initial_subscription_is_created_at_the_limit(
     assert [each.name for each in list_subscriptions(name=topic.name)] == ["inspect", "queue"]
 
 
+@pytest.mark.nightly
 def test_statistics_list_the_producer_until_it_disconnects(
     client: RawClient, admin: Admin, topic: TopicRecord
 ) -> None:

@@ -117,6 +117,7 @@ def test_encrypted_message_stays_intact_and_is_labelled(
     assert (message.encrypted, message.schema_version, b"secret" in message.value) == (True, 0, False)
 
 
+@pytest.mark.nightly
 def test_chunked_message_fails_and_the_producer_continues(pulsar: Any, client: Any) -> None:
     topic = make_topic("orders", segments=1)
     producer = create_producer(client, chunking_enabled=True)
@@ -141,6 +142,7 @@ def test_fenced_producer_fails_its_sends(pulsar: Any, client: Any) -> None:
     assert read_all(topic) == ["first", "second"]
 
 
+@pytest.mark.nightly
 def test_client_reports_a_rejected_token(pulsar: Any, live_node: LiveNode) -> None:
     client = pulsar.Client(live_node.binary_url, pulsar.AuthenticationToken("nonsense"))
 

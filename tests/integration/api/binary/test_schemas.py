@@ -46,6 +46,7 @@ def subscribe(schema: commands.Schema, *, durable: bool = True) -> commands.Subs
     )
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", [SchemaType.AVRO, SchemaType.JSON, SchemaType.KEY_VALUE])
 def test_consumer_may_widen_a_field_but_a_producer_may_not(
     client: RawClient, admin: Admin, kind: SchemaType
@@ -62,6 +63,7 @@ def test_consumer_may_widen_a_field_but_a_producer_may_not(
     assert len(admin.list_schemas("orders")) == 1
 
 
+@pytest.mark.nightly
 def test_key_value_schema_is_json_over_http(client: RawClient, admin: Admin) -> None:
     open_producer(client, TOPIC, schema=order("int", SchemaType.KEY_VALUE))
     (found,) = admin.list_schemas("orders")
@@ -74,6 +76,7 @@ def test_first_consumer_is_protected_from_later_producers(client: RawClient) -> 
     assert error.error == ServerError.INCOMPATIBLE_SCHEMA
 
 
+@pytest.mark.nightly
 def test_readers_and_late_consumers_register_nothing(client: RawClient, admin: Admin) -> None:
     client.request(subscribe(order("int"), durable=False), commands.Success)
     open_producer(client, TOPIC)

@@ -86,6 +86,7 @@ def test_parent_that_a_queue_reopened_is_read_first(client: Any, admin: Admin, t
         seek(name=topic.name, subscription="a/b", start="earliest")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_consumers_that_start_together_all_join(client: Any, topic: TopicRecord) -> None:
     with ThreadPoolExecutor(6) as pool:

@@ -67,6 +67,7 @@ def wait_for_backlog(admin: Admin, topic: TopicRecord, count: int) -> None:
     wait_until(lambda: admin.get_subscription(topic.name, "s")["msgBacklog"] == count)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", TYPES)
 def test_each_message_has_its_receipts_id_and_is_acknowledged_alone(
     client: Any, admin: Admin, topic: TopicRecord, ids: list[Id], kind: Any
@@ -95,6 +96,7 @@ def test_negative_acknowledgement_repeats_no_neighbour(
         assert ids_of(receive(consumer, 1)) == [ids[number]]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared])
 def test_consumer_without_a_queue_receives_every_message(
     client: Any, topic: TopicRecord, ids: list[Id], kind: Any
@@ -114,6 +116,7 @@ def test_cumulative_acknowledgement_ends_at_its_message(
         wait_for_backlog(admin, topic, COUNT - 1 - number)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", TYPES)
 def test_seek_starts_at_its_message(client: Any, topic: TopicRecord, ids: list[Id], kind: Any) -> None:
@@ -126,6 +129,7 @@ def test_seek_starts_at_its_message(client: Any, topic: TopicRecord, ids: list[I
         assert ids_of(messages) == ids[first:]
 
 
+@pytest.mark.nightly
 def test_reader_starts_at_its_message(client: Any, topic: TopicRecord, ids: list[Id]) -> None:
     start = partial(
         client.create_reader, name_of(topic), pulsar.MessageId(-1, *ids[17]), receiver_queue_size=5
@@ -137,6 +141,7 @@ def test_reader_starts_at_its_message(client: Any, topic: TopicRecord, ids: list
         assert ids_of(messages) == ids[first:]
 
 
+@pytest.mark.nightly
 def test_messages_keep_their_order_and_times_across_segments(client: Any, raw: RawClient) -> None:
     topic, times_ms = make_topic(segments=2), [1 + number // 9 for number in range(COUNT)]
     open_producer(raw, name_of(topic))

@@ -66,6 +66,7 @@ def test_unsafe_request_id_is_replaced(provided: str) -> None:
     assert get_request_id(scope) != provided
 
 
+@pytest.mark.nightly
 def test_requests_are_counted_by_route_and_status(http: httpx.Client) -> None:
     before = read_metrics(http)
     for _ in range(3):
@@ -78,6 +79,7 @@ def test_requests_are_counted_by_route_and_status(http: httpx.Client) -> None:
     assert "absent" not in http.get("/metrics").text
 
 
+@pytest.mark.nightly
 async def test_messages_and_sockets_are_counted(live_node: LiveNode, http: httpx.Client) -> None:
     with Admin(live_node.url, live_node.admin_token) as admin:
         await asyncio.to_thread(admin.create_topic, TOPIC)

@@ -52,6 +52,7 @@ def test_deployment_check_reports_missing_settings(settings: Settings) -> None:
     assert {checks.check_secrets, checks.check_encryption} <= set(registered)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_world_readable_secret_file_gets_a_warning(tmp_path: Path) -> None:
     secret = tmp_path / "secret"

@@ -26,6 +26,7 @@ async def handshake_error(node: LiveNode, path: str) -> tuple[int, str]:
     return response.status_code, json.loads(response.body or b"{}").get("code", "")
 
 
+@pytest.mark.nightly
 async def test_disabling_topics_hides_endpoints_and_keeps_data(processes: ProcessFactory) -> None:
     node = processes.node()
     assert request(node, "PUT", TOPIC)[0] == 204

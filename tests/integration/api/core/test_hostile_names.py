@@ -74,6 +74,7 @@ def escaped(name: str) -> str:
     return quote(name, safe="").replace(".", "%2E")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_unusual_names_work_from_creation_to_deletion(admin: httpx.Client) -> None:
     for kind, name in ACCEPTED.items():
@@ -130,7 +131,7 @@ def test_invalid_names_are_rejected_everywhere(admin: httpx.Client) -> None:
     assert request(admin, "GET", f"{TOPICS}/public/default").json() == []
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("part", ["%ff", "%C3%28", "%ED%A0%80", "a%2Fb", "a%2fb"])
 def test_ambiguous_path_encoding_is_rejected(admin: httpx.Client, part: str) -> None:
     response = request(admin, "PUT", f"{TOPICS}/public/default/{part}")
@@ -138,7 +139,7 @@ def test_ambiguous_path_encoding_is_rejected(admin: httpx.Client, part: str) -> 
     assert request(admin, "GET", f"{TOPICS}/public/default").json() == []
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("query", ["key=%FF", "key=a&at=%C3%28", "%ff=1", "key=%ED%A0%80"])
 def test_invalid_utf8_query_is_rejected(admin: httpx.Client, query: str) -> None:
     orders = f"{TOPICS}/public/default/orders"
@@ -169,6 +170,7 @@ def test_slashes_stay_within_a_subscription_name(live_node: LiveNode) -> None:
             admin.delete_subscription(topic, names.pop())
 
 
+@pytest.mark.nightly
 def test_clients_can_have_slashes_in_their_names(live_node: LiveNode) -> None:
     url, owner = live_node.url, token("owner")
     with Admin(url, live_node.admin_token) as admin:

@@ -82,6 +82,7 @@ READS = [
 ]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", ["text/plain", "multipart/form-data; boundary=b"])
 def test_content_type_charset_does_not_affect_query(live_node: LiveNode, shape: str) -> None:
@@ -114,6 +115,7 @@ def form(node: LiveNode, path: str, content_type: str, part: str) -> RawRequest:
     return RawRequest(head(f"POST {path}", **fields) + b"\r\n" + body)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_malformed_forms_cause_no_server_error(live_node: LiveNode) -> None:
     shape = "multipart/form-data; boundary=b"

@@ -37,6 +37,7 @@ def build_request(node: LiveNode, method: str, path: str, content_type: str, bod
     return RawRequest(lines.decode().encode("latin-1") + f"\r\n{body}".encode())
 
 
+@pytest.mark.nightly
 def test_rejected_requests_log_no_traceback(live_node: LiveNode) -> None:
     for kind, case in CASES.items():
         end = asyncio.run(send_raw(live_node, build_request(live_node, *case)))

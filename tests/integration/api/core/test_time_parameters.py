@@ -69,6 +69,7 @@ def test_every_time_field_is_covered() -> None:
     assert times().keys() == {*LIMITS, "begin_transaction timeout_seconds"}
 
 
+@pytest.mark.nightly
 async def test_invalid_transaction_timeout_fails_only_its_request(live_node: LiveNode) -> None:
     async with socket(live_node, "transactions") as peer:
         await peer.expect(Welcome)
@@ -111,6 +112,7 @@ def test_client_validates_start_time_before_connecting() -> None:
             registration(value)
 
 
+@pytest.mark.nightly
 async def test_batches_with_extreme_timestamps_round_trip(live_node: LiveNode) -> None:
     """Delayed batches must not block the batches that are due."""
     await run_sync(make_queue)

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import RawRequest, send_all_raw
 from tests.support.ws.raw_peer import UPGRADE, request
@@ -27,6 +29,7 @@ def test_request_needs_exactly_one_allowed_host(live_node: LiveNode) -> None:
     assert {name: end.statuses for name, end in results.items()} == dict.fromkeys(raw, (400,))
 
 
+@pytest.mark.nightly
 def test_http_1_0_needs_no_host(live_node: LiveNode) -> None:
     raw = {"probe": request("/livez", (), {}, version="1.0")}
     assert asyncio.run(send_all_raw(live_node, raw))["probe"].statuses == (200,)
@@ -41,6 +44,7 @@ def test_pipelined_websocket_upgrade_is_rejected(processes: ProcessFactory) -> N
     assert results["both"].statuses == (200, 426)
 
 
+@pytest.mark.nightly
 def test_missing_host_logs_no_error(live_node: LiveNode) -> None:
     asyncio.run(send_all_raw(live_node, {"outsider": request("/livez", (), {"Connection": "close"})}))
     log = live_node.process.log.tail(20)

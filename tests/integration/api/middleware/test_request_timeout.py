@@ -98,6 +98,7 @@ def test_oversized_headers_are_rejected(processes: ProcessFactory) -> None:
     assert {name: end.statuses for name, end in results.items()} == dict.fromkeys(flood, (400,))
 
 
+@pytest.mark.nightly
 def test_incomplete_body_times_out(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_REQUEST_BODY_SECONDS=SHORT)
     authenticated = bodies(**node.headers)
@@ -150,6 +151,7 @@ def test_unauthenticated_request_is_rejected_before_its_body(processes: ProcessF
     )
 
 
+@pytest.mark.nightly
 def test_connection_is_reusable_after_401(live_node: LiveNode) -> None:
     with httpx.Client(base_url=live_node.url, trust_env=False, timeout=25) as client:
         for _ in range(2):
@@ -206,6 +208,7 @@ def test_slow_but_healthy_requests_do_not_time_out(processes: ProcessFactory) ->
     asyncio.run(scenario())
 
 
+@pytest.mark.nightly
 def test_timed_out_connections_are_closed(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT, SCALABLE_REQUEST_BODY_SECONDS=SHORT)
     assert is_missing(node)

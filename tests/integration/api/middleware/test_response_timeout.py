@@ -86,6 +86,7 @@ def test_slow_reader_holds_no_database_connection(processes: ProcessFactory, req
         sock.close()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_slow_reader_is_disconnected(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_RESPONSE_TIMEOUT_SECONDS=SHORT)

@@ -121,6 +121,7 @@ def read_subscriptions(rest: Rest) -> dict[str, tuple[str, bool]]:
     return {row["name"]: (row["status"], row["lagExact"]) for row in rows}
 
 
+@pytest.mark.nightly
 def test_unread_backlog_is_a_problem_until_it_is_consumed(
     rest: Rest, cluster: Cluster, announced: Announced
 ) -> None:
@@ -297,6 +298,7 @@ def test_consumer_in_its_grace_period_is_named(cluster: Cluster) -> None:
     assert (problem["details"]["cause"], problem["details"]["consumer"]) == ("disconnected_consumer", "old")
 
 
+@pytest.mark.nightly
 def test_dead_letters_are_a_problem_until_a_subscription_has_handled_them(
     rest: Rest, cluster: Cluster
 ) -> None:

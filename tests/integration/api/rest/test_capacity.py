@@ -202,6 +202,7 @@ def diagnose(rest: Rest, query: str = "") -> list[str]:
     return sorted(problem["details"]["resourceKind"] for problem in found)
 
 
+@pytest.mark.nightly
 def test_resource_that_runs_out_in_under_two_weeks_is_a_problem(rest: Rest) -> None:
     call(rest, "POST", "/admin/v2/tenants/acme/limits", {"storageBytes": 1_000_000})
     call(rest, "POST", f"{SHOP}/quota", {"totalStorageBytes": 1_000_000})

@@ -156,6 +156,7 @@ def test_job_lags_only_after_two_intervals_or_when_it_stops(rest: Rest) -> None:
     assert rest.call("PUT", path, {**hold, "engine": "storm"}).status_code == 400
 
 
+@pytest.mark.nightly
 def test_scheduled_job_lags_only_if_a_run_fails_or_none_follows(rest: Rest) -> None:
     def hold_and_exit(*, finished: bool) -> None:
         hold = {"incarnation": Topic.objects.get(name="orders").pk, "positions": {}, "engine": "spark"}
@@ -176,6 +177,7 @@ def test_scheduled_job_lags_only_if_a_run_fails_or_none_follows(rest: Rest) -> N
     assert problem["summary"].endswith("Its Spark job finished its last run, and has not run since.")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")
@@ -202,6 +204,7 @@ def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -
     assert causes(rest) == ["no_consumers"]
 
 
+@pytest.mark.nightly
 def test_subscription_has_its_own_lag_threshold(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")
     call(rest, "PUT", f"{ORDERS}/subscriptions/export")
@@ -266,6 +269,7 @@ def test_queue_at_a_limit_names_it(
     assert "unacknowledged_limit" not in causes(rest)
 
 
+@pytest.mark.nightly
 def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")
     apply(change("orders", "lagThreshold", 600))
@@ -281,6 +285,7 @@ def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announce
     assert (announced()[-1], ProblemRow.objects.count()) == (("ended", problem["id"]), 0)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("is_split", [False, True])
 def test_transaction_blocks_only_what_waits_behind_it(rest: Rest, is_split: bool) -> None:
@@ -302,6 +307,7 @@ def test_transaction_blocks_only_what_waits_behind_it(rest: Rest, is_split: bool
     assert diagnose(rest) == []
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_overload_is_a_problem_only_if_it_cannot_be_split(rest: Rest) -> None:
     name = f"{PATH}/orders"
@@ -414,7 +420,7 @@ def test_replication_does_not_handle_dead_letters(rest: Rest) -> None:
     assert [each["details"]["messages"] for each in diagnose(rest)] == [3]
 
 
-@pytest.mark.sweep
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("scope", "limit", "cause"),
     [
@@ -438,6 +444,7 @@ def test_quota_warns_at_its_threshold_and_is_critical_when_it_rejects(
         assert rest.json(f"{ORDERS}/quota")["blockedBy"] == ([cause] if factor == 1 else [])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_dropping_unacknowledged_messages_is_a_problem_below_the_limit(rest: Rest) -> None:
     apply(change("", "lagThreshold", -1))
@@ -451,6 +458,7 @@ def test_dropping_unacknowledged_messages_is_a_problem_below_the_limit(rest: Res
     assert causes(rest) == []
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_replication_reports_its_worst_fault(rest: Rest) -> None:
     call(rest, "PUT", ORDERS)
@@ -467,6 +475,7 @@ def test_replication_reports_its_worst_fault(rest: Rest) -> None:
     assert causes(rest) == ["stopped"]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", ["segments", "cursors"])
 def test_limit_warns_before_it_refuses_a_split_and_names_what_keeps_segments(rest: Rest, limit: str) -> None:

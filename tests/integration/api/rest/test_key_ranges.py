@@ -315,6 +315,7 @@ def test_key_whose_handler_may_still_run_is_not_retried(rest: Rest) -> None:
     assert (rest.json(BLOCKED), before["keys"][0]["state"]) == (before, "timed_out")
 
 
+@pytest.mark.nightly
 def test_awaited_holder_is_named_and_released_once_its_messages_are_gone(rest: Rest) -> None:
     moving = next(key for key in KEYS if message_hash(key, 0) >= HALF)
     group = start(rest, [moving] * 2)
@@ -360,6 +361,7 @@ def test_bound_of_a_consumer_is_named(
     assert (found["cause"], found["consumer"], found["limit"]) == (cause, "a", limit)
 
 
+@pytest.mark.nightly
 def test_entry_limit_is_named_while_the_node_reports_it(rest: Rest) -> None:
     async def call(function: Any, *arguments: Any, **options: Any) -> Any:
         return await sync_to_async(function)(*arguments, **options)

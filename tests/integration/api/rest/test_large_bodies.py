@@ -9,6 +9,7 @@ from tests.support.rest.client import NAMESPACE, Rest
 MISSING = f"{NAMESPACE}/missing"
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_positions_of_many_segments_reach_the_service(rest: Rest) -> None:
     def checkpoint(segments: int) -> dict[str, object]:

@@ -73,6 +73,7 @@ async def is_led_by(node: LiveNode, topic: TopicRecord) -> bool:
     return await leading_url(topic) == node.url
 
 
+@pytest.mark.nightly
 async def test_any_node_reports_liveness_and_leadership(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
@@ -100,6 +101,7 @@ async def test_topics_fail_over_when_leader_is_killed(processes: ProcessFactory,
     assert await led_by(second.url, via=second) == {str(topic.name): 2}
 
 
+@pytest.mark.nightly
 def test_unknown_node_and_invalid_page_are_rejected(live_node: LiveNode) -> None:
     for node_id in ("no-uuid", "00000000-0000-4000-8000-000000000000"):
         rejected = get(live_node, f"{NODES}/{node_id}/topics")
@@ -160,6 +162,7 @@ async def test_leader_paused_during_split_is_fenced(processes: ProcessFactory, t
     assert not queue.apply(old.assignment)
 
 
+@pytest.mark.nightly
 async def test_leader_steps_down_after_losing_database(
     processes: ProcessFactory, topic: TopicRecord, service_environment: dict[str, str]
 ) -> None:
@@ -218,6 +221,7 @@ def read_only_database(*, spared: list[int]) -> Iterator[None]:
     wrapper.close_pool()
 
 
+@pytest.mark.nightly
 def test_node_recovers_from_read_only_database(processes: ProcessFactory) -> None:
     ours = sessions()
     node = processes.node(**FAST_HEARTBEAT)
@@ -240,6 +244,7 @@ def test_node_recovers_from_read_only_database(processes: ProcessFactory) -> Non
     assert put.status_code == 204
 
 
+@pytest.mark.nightly
 def test_node_stays_ready_without_pubsub(processes: ProcessFactory) -> None:
     node = processes.node(REDIS_URL="redis://127.0.0.1:1/0", **FAST_HEARTBEAT)
     response = get(node, "/readyz")
@@ -266,6 +271,7 @@ def no_heartbeats() -> Iterator[None]:
             cursor.execute("DROP FUNCTION refuse_nodes() CASCADE")
 
 
+@pytest.mark.nightly
 def test_no_redirect_loop_without_a_leader(processes: ProcessFactory, topic: TopicRecord) -> None:
     nodes = [processes.node(**FAST_HEARTBEAT), processes.node(**FAST_HEARTBEAT)]
     with no_heartbeats():

@@ -59,6 +59,7 @@ def test_split_and_merge_wait_for_completion(admin: httpx.Client, celery_worker_
     assert topic["epoch"] == 4
 
 
+@pytest.mark.nightly
 def test_rebucket_updates_metadata(admin: httpx.Client, celery_worker_process: object) -> None:
     assert admin.get(PATH).json()["segments"]["0"]["entryBucketSplits"] == [16_384, 32_768, 49_152]
     assert admin.post(f"{PATH}/rebucket/0?bucketCount=2").status_code == 204
@@ -69,6 +70,7 @@ def test_rebucket_updates_metadata(admin: httpx.Client, celery_worker_process: o
     assert (again.status_code, again.json()["code"]) == (412, "bucket_count_unchanged")
 
 
+@pytest.mark.nightly
 def test_wait_completes_without_pubsub(processes: ProcessFactory) -> None:
     """The client times out long before the wait does, so only polling can complete the request."""
     node = processes.node(SCALABLE_PUBSUB_ENABLED="false", SCALABLE_OPERATION_WAIT_SECONDS="600")
@@ -91,6 +93,7 @@ def test_wait_timeout_returns_202(processes: ProcessFactory) -> None:
         assert response.headers["Location"] == f"{node.url}{PATH}/operations/{operation['operationId']}"
 
 
+@pytest.mark.nightly
 def test_waiting_request_reports_abort(admin: httpx.Client, live_node: LiveNode) -> None:
     async def abort(client: httpx.AsyncClient, operation_id: str) -> None:
         aborted = await client.post(f"{PATH}/operations/{operation_id}/abort")
@@ -100,6 +103,7 @@ def test_waiting_request_reports_abort(admin: httpx.Client, live_node: LiveNode)
     assert (response.status_code, response.json()["code"]) == (409, "operation_aborted")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("recreated", [False, True])
 def test_waiting_request_reports_topic_deletion(
@@ -141,6 +145,7 @@ def test_waiting_requests_are_limited_and_hold_no_connection(processes: ProcessF
     assert statuses.count(204) == 64
 
 
+@pytest.mark.nightly
 def test_lock_waits_do_not_exhaust_pool(processes: ProcessFactory) -> None:
     node = processes.node(
         SCALABLE_EXECUTOR_THREADS="1", SCALABLE_REQUEST_CONNECTIONS="4", SCALABLE_LOCK_TIMEOUT_MS="60000"

@@ -100,6 +100,7 @@ def admin(live_node: LiveNode) -> Iterator[Admin]:
         yield client
 
 
+@pytest.mark.nightly
 def test_sdk_manages_retention_and_namespaces(admin: Admin) -> None:
     admin.create_namespace("public/apart")
     admin.set_session_grace(NamespaceName.parse("public/apart"), 7)
@@ -142,6 +143,7 @@ def test_deletion_waits_for_running_split(processes: ProcessFactory) -> None:
             client.get_topic(TOPIC)
 
 
+@pytest.mark.nightly
 def test_deletion_wait_is_bounded_and_optional(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="0.5")  # No worker runs.
     with Admin(node.url, node.admin_token) as client:

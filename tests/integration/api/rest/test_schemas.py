@@ -265,6 +265,7 @@ def test_large_enum_is_decoded_within_the_budget(rest: Rest) -> None:
     assert json.loads(decoded or "") == ["s24999"] * 10_000
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_protobuf_value_that_exhausts_memory_does_not_hide_the_others(rest: Rest) -> None:
     file = FileDescriptorProto(name="node.proto")

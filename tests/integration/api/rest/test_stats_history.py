@@ -265,6 +265,7 @@ def test_clear_time_is_estimated_only_while_a_lagging_backlog_shrinks(rest: Rest
     assert estimates == [None, 60, None]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_ancestor_backlog_counts_more_ancestors_than_are_listed(rest: Rest) -> None:
     fill(rest, "orders", 0)

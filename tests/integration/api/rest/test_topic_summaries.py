@@ -98,6 +98,7 @@ def statements(rest: Rest, query: str) -> int:
     return len(captured)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_summary_query_count_is_constant(many: Rest) -> None:
     queries = [f"sort={sort}&{filtered}&limit=50" for sort in SORTS for filtered in FILTERS]

@@ -95,6 +95,7 @@ async def test_upgrade_of_an_idle_connection_ends_its_timers(connect: Connect) -
     assert closes_in_seconds(connection) is None
 
 
+@pytest.mark.nightly
 def test_idle_tls_connection_does_not_delay_a_shutdown(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:

@@ -70,7 +70,7 @@ def logged_errors(node: LiveNode) -> list[str]:
     return [line for line in lines if "Traceback" in line or "ERROR" in line or "Error" in line]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("what", BROKEN)
 def test_protocol_violation_closes_with_code(live_node: LiveNode, what: str) -> None:
     sent, code = BROKEN[what]
@@ -81,7 +81,7 @@ def test_protocol_violation_closes_with_code(live_node: LiveNode, what: str) -> 
     assert logged_errors(live_node) == []
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("what", BROKEN)
 def test_frames_are_not_parsed_before_handshake(live_node: LiveNode, what: str) -> None:
     """A session cookie delays the handshake by a database query."""
@@ -114,6 +114,7 @@ def test_request_with_body_is_not_upgraded(processes: ProcessFactory) -> None:
     assert {what: end.statuses for what, end in ends.items()} == dict.fromkeys(WITH_BODY, (426,))
 
 
+@pytest.mark.nightly
 def test_incomplete_message_times_out(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_REQUEST_BODY_SECONDS="0.5")
     unfinished = {
@@ -147,6 +148,7 @@ async def test_shutdown_is_clean_with_half_closed_clients(processes: ProcessFact
     assert logged_errors(node) == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("flood", ["pings", "chunks"])
 def test_flooding_client_is_disconnected(live_node: LiveNode, flood: str) -> None:
     """Pings arrive during the handshake, and chunks arrive after the response."""

@@ -83,6 +83,7 @@ async def test_reconnect_within_grace_keeps_assignment(processes: ProcessFactory
         await assert_no_assignment(b, 1)
 
 
+@pytest.mark.nightly
 async def test_only_affected_consumers_receive_assignment(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
@@ -162,6 +163,7 @@ async def test_leave_reassigns_immediately(processes: ProcessFactory, topic: Top
         await assert_no_assignment(b, 0.5)
 
 
+@pytest.mark.nightly
 async def test_leave_is_processed_after_immediate_disconnect(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
@@ -251,6 +253,7 @@ async def are_registered(topic: TopicRecord, *names: str) -> bool:
     return [each.name for each in await registered(topic)] == list(names)
 
 
+@pytest.mark.nightly
 async def test_leave_is_idempotent(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node(**LONG_GRACE)
     for _ in range(2):
@@ -261,6 +264,7 @@ async def test_leave_is_idempotent(processes: ProcessFactory, topic: TopicRecord
     assert await registered(topic) == []
 
 
+@pytest.mark.nightly
 async def test_registration_can_be_retried_on_new_connection(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
@@ -338,6 +342,7 @@ async def test_paused_leader_is_fenced(processes: ProcessFactory, topic: TopicRe
         assert await owners(topic) == before
 
 
+@pytest.mark.nightly
 async def test_a_queue_subscription_has_no_sessions(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node()
     await run_sync(

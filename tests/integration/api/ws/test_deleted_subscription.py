@@ -33,6 +33,7 @@ async def test_subscription_deletion_closes_both_sockets(subscribed: LiveNode) -
             assert await peer.close_code() == ENDED
 
 
+@pytest.mark.nightly
 async def test_topic_deletion_has_distinct_close_code(subscribed: LiveNode) -> None:
     async with socket(subscribed, CONSUME, consumer="a") as reader:
         await reader.expect(Welcome)

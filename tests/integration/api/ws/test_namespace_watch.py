@@ -49,6 +49,7 @@ async def test_snapshot_is_followed_by_diffs(live_node: LiveNode) -> None:
         assert [frame.generation for frame in watcher.frames] == [1, 2, 3]
 
 
+@pytest.mark.nightly
 async def test_matching_hash_skips_snapshot(live_node: LiveNode) -> None:
     first = await run_sync(create, SPACE, "first")
     # The second watch's snapshot shows that the node has compared the hash of the first.
@@ -62,6 +63,7 @@ async def test_matching_hash_skips_snapshot(live_node: LiveNode) -> None:
         assert (diff.generation, diff.added) == (1, [second])
 
 
+@pytest.mark.nightly
 async def test_stale_hash_gets_snapshot(live_node: LiveNode) -> None:
     first = await run_sync(create, SPACE, "first")
     async with list_socket(live_node, SPACE, known_hash=hash_topic_list([])) as watcher:
@@ -85,6 +87,7 @@ async def test_filters_track_property_changes(live_node: LiveNode) -> None:
 # Coalescing. A transaction keeps the changes in one window even on a slow machine.
 
 
+@pytest.mark.nightly
 async def test_short_lived_topic_is_not_reported(live_node: LiveNode) -> None:
     def create_and_delete() -> str:
         with transaction.atomic():
@@ -115,6 +118,7 @@ async def test_recreated_topic_is_removed_and_added(live_node: LiveNode) -> None
         assert watcher.names == {first}
 
 
+@pytest.mark.nightly
 async def test_concurrent_changes_share_one_diff(live_node: LiveNode) -> None:
     def make_many() -> list[str]:
         with transaction.atomic():
@@ -143,6 +147,7 @@ async def test_only_committed_changes_are_sent(live_node: LiveNode) -> None:
         assert await watcher.stays_silent(1.0)
 
 
+@pytest.mark.nightly
 async def test_any_node_serves_the_watch(processes: ProcessFactory) -> None:
     nodes = [processes.node(), processes.node()]
     async with listing(nodes[0], SPACE) as one, listing(nodes[1], SPACE) as other:
@@ -177,6 +182,7 @@ async def test_namespace_deletion_closes(live_node: LiveNode) -> None:
         assert await read_failure(watcher) == ("namespace_not_found", 4404)
 
 
+@pytest.mark.nightly
 async def test_invalid_frame_closes(live_node: LiveNode) -> None:
     for text in (
         encode(WatchTopics()),  # A watch is already active.
@@ -191,6 +197,7 @@ async def test_invalid_frame_closes(live_node: LiveNode) -> None:
             assert await read_failure(watcher) == ("frame_invalid", 4400), text
 
 
+@pytest.mark.nightly
 async def test_total_filter_size_is_limited(live_node: LiveNode) -> None:
     filters = {str(number): "é" * 2_047 for number in range(8)}  # 4,095 bytes each, with the name.
     async with listing(live_node, SPACE, filters={**filters, "more": "1234"}):
@@ -199,12 +206,14 @@ async def test_total_filter_size_is_limited(live_node: LiveNode) -> None:
         assert await read_failure(watcher) == ("frame_invalid", 4400)
 
 
+@pytest.mark.nightly
 async def test_close_frame_closes_normally(live_node: LiveNode) -> None:
     async with listing(live_node, SPACE) as watcher:
         await watcher.peer.send_raw('{"type":"close"}')
         assert await watcher.peer.close_code() == 1000
 
 
+@pytest.mark.nightly
 async def test_watch_requires_hello(live_node: LiveNode) -> None:
     async with raw_socket(live_node, f"topics/{SPACE}") as peer:
         await peer.send(WatchTopics())
@@ -261,6 +270,7 @@ def random_change(random: Random) -> None:
         return
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_snapshot_plus_diffs_equals_fresh_snapshot(live_node: LiveNode, seed: int) -> None:

@@ -63,6 +63,7 @@ async def test_snapshot_is_followed_by_deltas(live_node: LiveNode) -> None:
         assert [segment.segmentId for segment in delta.segments] == [0, 2, 3]
 
 
+@pytest.mark.nightly
 async def test_any_node_serves_the_watch(processes: ProcessFactory) -> None:
     await run_sync(create, NAME)
     nodes = [processes.node(), processes.node()]
@@ -71,6 +72,7 @@ async def test_any_node_serves_the_watch(processes: ProcessFactory) -> None:
         assert (await one.until_epoch(1)).epoch == (await other.until_epoch(1)).epoch
 
 
+@pytest.mark.nightly
 async def test_leader_changes_are_sent(live_node: LiveNode) -> None:
     await run_sync(create, NAME)
     leader = uuid.uuid4()
@@ -100,6 +102,7 @@ async def test_full_detail_includes_operations_and_policy(live_node: LiveNode) -
         await watcher.until(lambda topology: policy_source(topology, "maxSegments") == "topic")
 
 
+@pytest.mark.nightly
 async def test_layout_watch_omits_detail_changes(live_node: LiveNode) -> None:
     await run_sync(create, NAME)
     async with watching(live_node, NAME) as watcher:
@@ -109,6 +112,7 @@ async def test_layout_watch_omits_detail_changes(live_node: LiveNode) -> None:
         assert await watcher.stays_silent(1.0)
 
 
+@pytest.mark.nightly
 async def test_close_frame_closes_normally(live_node: LiveNode) -> None:
     await run_sync(create, NAME)
     async with watching(live_node, NAME) as watcher:
@@ -135,6 +139,7 @@ async def test_watch_does_not_follow_recreated_topic(live_node: LiveNode) -> Non
         assert watcher.topology.incarnation == second.incarnation
 
 
+@pytest.mark.nightly
 async def test_frame_of_other_endpoint_closes(live_node: LiveNode) -> None:
     await run_sync(create, NAME)
     async with watching(live_node, NAME) as watcher:
@@ -145,6 +150,7 @@ async def test_frame_of_other_endpoint_closes(live_node: LiveNode) -> None:
         assert other.topology.epoch == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_unresponsive_client_fails_keepalive(processes: ProcessFactory) -> None:
     """Pings also keep an idle watch open behind a proxy."""
@@ -169,6 +175,7 @@ async def test_polling_recovers_lost_notification(live_node: LiveNode, settings:
         await watcher.until_epoch(1, within_seconds=HEAL_SECONDS)
 
 
+@pytest.mark.nightly
 async def test_redis_reconnect_triggers_reread(
     processes: ProcessFactory, redis_url: str, settings: Settings
 ) -> None:
@@ -189,6 +196,7 @@ async def test_redis_reconnect_triggers_reread(
         await watcher.until_epoch(2, within_seconds=HEAL_SECONDS)
 
 
+@pytest.mark.nightly
 async def test_reconnect_gets_current_snapshot(live_node: LiveNode) -> None:
     await run_sync(create, NAME)
     async with watching(live_node, NAME) as watcher:
@@ -229,6 +237,7 @@ async def test_rollback_is_not_sent(live_node: LiveNode) -> None:
         assert await watcher.stays_silent(1.0)
 
 
+@pytest.mark.nightly
 async def test_large_layout_with_long_name_is_watched(live_node: LiveNode) -> None:
     """Notifications contain only ids, so their size does not depend on the topic."""
     name = TopicName("public", "default", "ü" * 255)
@@ -243,6 +252,7 @@ async def test_large_layout_with_long_name_is_watched(live_node: LiveNode) -> No
         await producer.send("ü" * 255, b"x" * 1024 * 1024)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("detail", ["layout", "full"])
 async def test_snapshot_plus_deltas_equals_fresh_snapshot(live_node: LiveNode, detail: str) -> None:
     await run_sync(create, NAME, segments=4)
@@ -259,6 +269,7 @@ async def test_snapshot_plus_deltas_equals_fresh_snapshot(live_node: LiveNode, d
             await watcher.until(lambda topology: topology.detail == seen.detail)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_watchers_joining_during_splits_converge(live_node: LiveNode) -> None:
     await run_sync(create, NAME, segments=8)
@@ -286,6 +297,7 @@ async def test_revisions_are_monotonic(live_node: LiveNode) -> None:
         assert not any(isinstance(frame, Snapshot) for frame in watcher.deltas)
 
 
+@pytest.mark.nightly
 async def test_watch_polls_while_redis_is_down(processes: ProcessFactory) -> None:
     node = processes.node(REDIS_URL="redis://127.0.0.1:1/0", SCALABLE_WATCH_RESYNC_SECONDS="0.2")
     await run_sync(create, NAME)

@@ -49,7 +49,7 @@ def stats(admin: Admin, topic: str) -> Any:
     return admin.get_subscription(topic, "s")
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ASSIGNED)
 async def test_replaced_consumer_raises_despite_buffered_messages(
     live_node: LiveNode, topic: str, kind: str
@@ -67,7 +67,7 @@ async def test_replaced_consumer_raises_despite_buffered_messages(
             assert (await new.receive(WAIT_SECONDS)).value == b"0"
 
 
-@pytest.mark.sweep
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "divided", "queue", "multi-topic"])
 async def test_blocking_handler_does_not_starve_acknowledgements(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
@@ -81,6 +81,7 @@ async def test_blocking_handler_does_not_starve_acknowledgements(
         wait_until(lambda: stats(admin, topic)["msgBacklog"] <= 17)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ASSIGNED)
 async def test_hung_consumer_loses_its_work_and_rejoins(
@@ -105,6 +106,7 @@ async def test_hung_consumer_loses_its_work_and_rejoins(
         assert (await hung.receive(WAIT_SECONDS)).value == b"2"
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_waiting_in_receive_is_progress(live_node: LiveNode, topic: str) -> None:
     await publish(live_node, topic, 1)
@@ -141,6 +143,7 @@ async def test_segments_share_the_byte_budget(live_node: LiveNode, admin: Admin,
             assert count_stream_buffer(consumer._receive_queue) <= 3
 
 
+@pytest.mark.nightly
 async def test_commit_and_restore_time_out(live_node: LiveNode, topic: str) -> None:
     async with (
         TcpProxy(live_node.url) as proxy,
@@ -154,6 +157,7 @@ async def test_commit_and_restore_time_out(live_node: LiveNode, topic: str) -> N
         assert (await consumer.commit(consumer.checkpoint())).restored == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_members_are_balanced_across_topics(live_node: LiveNode, admin: Admin) -> None:
     def shares() -> list[int]:

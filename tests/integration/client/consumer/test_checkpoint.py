@@ -56,6 +56,7 @@ async def test_checkpoint_survives_split(
         assert sorted(await values(consumer, 28)) == list(range(12, 40))
 
 
+@pytest.mark.nightly
 async def test_checkpoint_forgets_segments_that_were_pruned_long_ago(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +230,7 @@ async def test_topic_deletion_stops_consumer(live_node: LiveNode, admin: Admin, 
             await consumer.commit(consumer.checkpoint())
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("old_leader_dies", [False, True])
 async def test_finished_segment_stays_finished_after_leader_failover(
     processes: ProcessFactory, admin: Admin, topic: str, worker: ManagedProcess, old_leader_dies: bool
@@ -274,6 +276,7 @@ async def test_expired_member_resumes_from_its_own_position(processes: ProcessFa
                 assert consumer.checkpoint().positions == {0: 10}
 
 
+@pytest.mark.nightly
 async def test_segment_end_is_reported_again_after_reconnect(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:

@@ -10,6 +10,7 @@ from tests.support.processes import token
 __all__ = ["command", "offline_command"]
 
 
+@pytest.mark.nightly
 def test_whoever_can_look_up_a_topic_sees_the_roles_of_its_consumers(command: Command) -> None:
     with Admin() as admin:
         admin.create_topic("orders")

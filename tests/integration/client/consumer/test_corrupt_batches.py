@@ -52,7 +52,7 @@ async def skip_and_resume(admin: Admin, topic: str, consumer: Any) -> None:
     assert [value for value in values if value != b"0"] == [b"2", b"3"]  # The first can be unacknowledged.
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("at", BYTES)
 @pytest.mark.parametrize("kind", KINDS)
 async def test_corrupt_batch_stops_consumer_until_skipped(
@@ -71,6 +71,7 @@ async def test_corrupt_batch_stops_consumer_until_skipped(
     await skip_and_resume(admin, topic, consumer())
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("at", BYTES)
 async def test_corrupt_batch_stops_divided_consumer_but_not_peek(

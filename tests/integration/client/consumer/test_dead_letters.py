@@ -78,6 +78,7 @@ async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin
             await late.receive(timeout_seconds=0.5)
 
 
+@pytest.mark.nightly
 def test_custom_topic_gets_dead_letter_retention(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_RETENTION_SECONDS="86400")
     topic, failed = "topic://public/default/payments", "topic://public/default/failed-payments"
@@ -274,6 +275,7 @@ async def abort_fixed_batch(
     await transaction.abort()
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("style", ["at-once", "one-by-one"])
 async def test_transaction_of_fixed_size_dead_letters_no_healthy_job(
@@ -396,7 +398,7 @@ def test_worker_cannot_reach_another_topic_through_its_dead_letters(
         admin.mint_token("topic:orders")
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("creator", ["nobody", "worker", "administrator"])
 async def test_two_topics_never_share_a_default_dead_letter_topic(
     live_node: LiveNode, admin: Admin, topic: str, creator: str
@@ -437,6 +439,7 @@ async def test_consumer_uses_its_own_grant_on_the_dead_letter_topic(
         await wait_until_drained(admin, topic, "tasks")
 
 
+@pytest.mark.nightly
 def test_workers_role_includes_workers_of_the_namespace(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

@@ -100,6 +100,7 @@ def registered() -> bool:
     return ConsumerRegistration.objects.exists()
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("first", ["controller", "consume"])
 @pytest.mark.parametrize("recreate", [False, True], ids=["deleted", "recreated"])
 async def test_reconnecting_to_deleted_subscription_fails(
@@ -125,6 +126,7 @@ async def test_reconnecting_to_deleted_subscription_fails(
         assert not await run_sync(registered)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("recreate", [False, True], ids=["deleted", "recreated"])
 async def test_close_after_subscription_deletion_succeeds(processes: ProcessFactory, recreate: bool) -> None:
     """The pending acknowledgements are discarded."""
@@ -144,6 +146,7 @@ async def test_close_after_subscription_deletion_succeeds(processes: ProcessFact
         assert not await run_sync(registered)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("recreate", [False, True], ids=["deleted", "recreated"])
 async def test_deleted_subscription_stays_deleted_after_leader_failover(
     processes: ProcessFactory, recreate: bool
@@ -177,6 +180,7 @@ class AssignmentDroppingProxy(TcpProxy):
             self.cut()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", [name for name in KINDS if name != "queue"])
 async def test_registration_is_retried_after_lost_response(
     live_node: LiveNode, admin: Admin, name: str
@@ -191,6 +195,7 @@ async def test_registration_is_retried_after_lost_response(
         assert list(await scenario.subscriptions()) == [name]
 
 
+@pytest.mark.nightly
 async def test_new_consumer_recreates_subscription(
     processes: ProcessFactory,
 ) -> None:

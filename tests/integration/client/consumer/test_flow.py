@@ -5,6 +5,8 @@ Each consumer prefetches one message, so a single leaked permit stalls the test.
 
 import asyncio
 
+import pytest
+
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
@@ -19,6 +21,7 @@ async def publish(node: LiveNode, topic: str, first: int, last: int) -> None:
             await producer.send("key", str(number).encode())
 
 
+@pytest.mark.nightly
 async def test_redelivered_duplicates_return_permits(
     processes: ProcessFactory,
 ) -> None:
@@ -42,6 +45,7 @@ async def test_redelivered_duplicates_return_permits(
             consumer.acknowledge_all()
 
 
+@pytest.mark.nightly
 async def test_individually_acknowledged_messages_return_permits(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

@@ -96,6 +96,7 @@ async def test_seek_and_abort_lose_keys_but_a_division_does_not(
     assert listener.events == ["assigned", "lost", "assigned", "lost", "assigned", "revoked"]
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("worker")
 @pytest.mark.slow
 async def test_flush_in_on_revoked_lets_an_exclusive_consumer_pass_a_split(
@@ -112,6 +113,7 @@ async def test_flush_in_on_revoked_lets_an_exclusive_consumer_pass_a_split(
     assert not admin.peek(topic, "group")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("fails", [False, True])
 def test_blocking_close_revokes_in_the_callers_thread(
     live_node: LiveNode, admin: Admin, topic: str, fails: bool
@@ -143,6 +145,7 @@ def test_blocking_consumer_refuses_a_coroutine_function() -> None:
         StreamConsumer(topic="any", subscription="group", token="any", on_revoked=on_revoked)
 
 
+@pytest.mark.nightly
 async def test_multi_topic_consumer_reports_each_topic(live_node: LiveNode, admin: Admin) -> None:
     assigned: list[KeySet] = []
     revoked: list[KeySet] = []
@@ -188,6 +191,7 @@ class CachingCounter(Listener):
         self.stored[message.key] = self.cache[message.key] = count + 1
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("worker")
 @pytest.mark.slow
 async def test_workers_keep_a_cache_through_a_join_a_split_and_a_merge(
@@ -254,6 +258,7 @@ async def test_failing_callback_stops_the_worker(live_node: LiveNode, topic: str
     assert raised.value.args != (threading.current_thread(),)
 
 
+@pytest.mark.nightly
 def test_consumer_within_an_exception_handler_closes_normally(live_node: LiveNode, topic: str) -> None:
     asyncio.run(fill(live_node, topic, 0, 1))
     revoked: list[KeySet] = []

@@ -83,6 +83,7 @@ async def test_stuck_key_blocks_only_itself_across_split_merge_and_join(
     assert group.names == {"a", "b"}
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_blocking_consumer_that_acknowledges_rarely_hands_over(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 3_000, keys=1_000)
@@ -104,6 +105,7 @@ async def test_blocking_consumer_that_acknowledges_rarely_hands_over(live_node: 
     group.check(3_000)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(("multi_topic", "full_batches"), [(False, 0), (False, 1), (True, 1)])
 def test_exclusive_consumer_that_waits_to_fill_a_batch_across_a_split_gets_an_error(
@@ -138,6 +140,7 @@ def test_exclusive_consumer_that_waits_to_fill_a_batch_across_a_split_gets_an_er
         receive(5)
 
 
+@pytest.mark.nightly
 async def test_consumer_that_acknowledges_by_count_reads_through_a_split(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
@@ -152,6 +155,7 @@ async def test_consumer_that_acknowledges_by_count_reads_through_a_split(
     assert admin.get_subscription(topic, "shared")["msgBacklog"] == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_consumer_gets_an_error_if_another_waits_for_its_idle_batch(
     live_node: LiveNode, topic: str, monkeypatch: pytest.MonkeyPatch
@@ -210,6 +214,7 @@ async def test_positions_from_before_a_division_stay_exact(live_node: LiveNode, 
         assert sorted(int(each.value) for each in await read(consumer, 70)) == list(range(30, 100))
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("commits", [True, False])
 @pytest.mark.parametrize("is_held_first", [True, False])
 async def test_transaction_spans_a_division(

@@ -206,6 +206,7 @@ def connections(node: LiveNode) -> int:
     return sum(1 for each in psutil.Process().net_connections() if each.raddr and each.raddr.port == port)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_topic_churn_leaks_no_tasks_or_sockets(live_node: LiveNode, admin: Admin, space: str) -> None:
     make(admin, space, "lasting")

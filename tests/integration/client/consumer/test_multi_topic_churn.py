@@ -68,6 +68,7 @@ async def churn(node: LiveNode, admin: Admin, space: str, proxy: TcpProxy, rando
     return expected
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stream", "queue"])
 async def test_no_messages_are_lost_during_topic_churn(

@@ -53,6 +53,7 @@ def segments_by_node(admin: Admin) -> Counter[str | None]:
     return Counter(each["nodeUrl"] for each in admin.get_stats(TOPIC)["layout"]["segments"].values())
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_reads_follow_nodes_that_join_stop_and_die(processes: ProcessFactory) -> None:
     leader = processes.node(**SETTINGS, SCALABLE_AUTO_MOVE_TOPICS="false")
@@ -84,6 +85,7 @@ async def test_reads_follow_nodes_that_join_stop_and_die(processes: ProcessFacto
             assert admin.get_stats(TOPIC)["subscriptions"]["group"]["msgBacklog"] == 0
 
 
+@pytest.mark.nightly
 async def test_leader_that_has_crashed_serves_no_segment(processes: ProcessFactory) -> None:
     healthy, crashed = processes.node(), processes.node(SCALABLE_PREVIOUS_FAILURE="Killed")
     with Admin(crashed.url, crashed.admin_token) as admin:
@@ -97,6 +99,7 @@ async def test_leader_that_has_crashed_serves_no_segment(processes: ProcessFacto
         await eventually(lambda: read_metric(crashed, CONSUME_SOCKETS) == 0)
 
 
+@pytest.mark.nightly
 async def test_join_leaves_no_spare_socket_at_a_node_that_serves_nothing(
     live_node: LiveNode, topic: str
 ) -> None:

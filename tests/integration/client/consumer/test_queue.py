@@ -145,6 +145,7 @@ async def test_new_subscription_reads_sealed_segments(
             await consumer.receive(timeout_seconds=0.5)
 
 
+@pytest.mark.nightly
 async def test_start_latest_skips_existing_messages(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a", initial_position="latest") as consumer:
@@ -174,6 +175,7 @@ async def test_disconnect_loses_no_messages_or_acks(live_node: LiveNode, topic: 
             await late.receive(timeout_seconds=0.5)
 
 
+@pytest.mark.nightly
 async def test_consumer_fails_over_to_another_node(processes: ProcessFactory) -> None:
     first, second = processes.node(), processes.node()
     topic = "topic://public/default/two-nodes"
@@ -230,6 +232,7 @@ async def test_paused_process_discards_expired_messages(live_node: LiveNode, top
         assert numbers(await following) == [10]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_parts_of_compressed_batches_arrive_beyond_the_decoding_budget(
     live_node: LiveNode, topic: str
@@ -249,6 +252,7 @@ async def test_parts_of_compressed_batches_arrive_beyond_the_decoding_budget(
     ]
 
 
+@pytest.mark.nightly
 async def test_negative_ack_delay_grows(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 1)
     backoff = (0.2, 0.9, 3.0)
@@ -285,6 +289,7 @@ async def test_seek_reopens_drained_segments(
         await eventually(lambda: 0 not in consumer.segments)
 
 
+@pytest.mark.nightly
 async def test_subscription_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with member(live_node, topic, "a") as consumer:
         await asyncio.to_thread(admin.delete_subscription, topic, "tasks", force=True)
@@ -293,6 +298,7 @@ async def test_subscription_deletion_stops_consumer(live_node: LiveNode, admin: 
     assert admin.list_subscriptions(topic) == []
 
 
+@pytest.mark.nightly
 async def test_topic_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with member(live_node, topic, "a") as consumer:
         await asyncio.to_thread(admin.delete_topic, topic, force=True)

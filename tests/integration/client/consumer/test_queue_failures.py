@@ -53,6 +53,7 @@ def test_only_the_message_that_kills_the_worker_is_dead_lettered(
     assert [message["key"] for message in admin.peek(topic, "tasks")] == ["poison"]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
@@ -88,6 +89,7 @@ async def test_only_the_message_that_hangs_is_dead_lettered(
             await wait_for_topic(admin, f"{topic}-tasks-DLQ")
 
 
+@pytest.mark.nightly
 async def test_prefetching_stops_at_the_byte_budget(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         for _ in range(20):
@@ -99,6 +101,7 @@ async def test_prefetching_stops_at_the_byte_budget(live_node: LiveNode, admin: 
         assert len({message.message_id for message in await take(small, 20)}) == 20
 
 
+@pytest.mark.nightly
 async def test_flush_times_out_without_a_server(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 1)
     async with (

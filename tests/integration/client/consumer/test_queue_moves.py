@@ -93,6 +93,7 @@ async def test_old_connection_lasts_until_its_messages_are_finished(cluster: Clu
         await eventually(lambda: consumer.interruptions == 1)
 
 
+@pytest.mark.nightly
 async def test_worker_goes_on_beside_a_long_job_through_several_moves(cluster: Cluster) -> None:
     handled: list[QueueMessage] = []
     may_end = asyncio.Event()
@@ -132,6 +133,7 @@ async def test_worker_goes_on_beside_a_long_job_through_several_moves(cluster: C
     assert {message.deliveries for message in handled} == {1}
 
 
+@pytest.mark.nightly
 async def test_multi_topic_consumer_spreads_its_topics_over_the_nodes(cluster: Cluster) -> None:
     urls = cluster.first.url, cluster.second.url
     candidates = [TopicName.resolve(f"public/spread/jobs-{number}") for number in range(100)]
@@ -148,6 +150,7 @@ async def test_multi_topic_consumer_spreads_its_topics_over_the_nodes(cluster: C
         await cluster.wait_for_sockets(1, 1)
 
 
+@pytest.mark.nightly
 async def test_blocking_consumer_returns_prefetched_messages_uncounted_after_a_move(cluster: Cluster) -> None:
     await fill(cluster.first, TOPIC, 0, 5)
     with QueueConsumer(cluster.first.url, TOPIC, "tasks", ADMIN) as blocking:
@@ -162,6 +165,7 @@ async def test_blocking_consumer_returns_prefetched_messages_uncounted_after_a_m
         assert {message.deliveries for message in remaining} == {1}
 
 
+@pytest.mark.nightly
 async def test_new_node_gets_consumers_once_it_is_reachable(
     processes: ProcessFactory, caplog: pytest.LogCaptureFixture
 ) -> None:

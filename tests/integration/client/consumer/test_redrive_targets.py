@@ -35,6 +35,7 @@ def mail(admin: Admin, topic: str) -> None:
     admin.create_subscription(topic, "mail", kind="QUEUE")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("transactional_db")
 @pytest.mark.parametrize("replicated", [False, True])

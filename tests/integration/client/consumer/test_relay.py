@@ -133,6 +133,7 @@ async def read_refusal(opening: connect) -> str:
 # Reaching the leader
 
 
+@pytest.mark.nightly
 async def test_one_address_is_enough_however_the_leaders_url_fails(cluster: Cluster) -> None:
     await fill(cluster.relay, TOPIC, 0, 20)
 
@@ -150,6 +151,7 @@ async def test_one_address_is_enough_however_the_leaders_url_fails(cluster: Clus
         assert read_metric(cluster.relay, RELAYED) == 0
 
 
+@pytest.mark.nightly
 async def test_load_balancer_may_pick_any_node(cluster: Cluster) -> None:
     await fill(cluster.relay, TOPIC, 0, 20)
     relay, leader = cluster.relay.url, cluster.leader.url
@@ -166,6 +168,7 @@ async def test_load_balancer_may_pick_any_node(cluster: Cluster) -> None:
         assert len(cluster.link.identities) == 1
 
 
+@pytest.mark.nightly
 async def test_consumer_continues_after_a_lost_link_moves_and_a_new_leader(cluster: Cluster) -> None:
     with hide_private_host("refused"):
         async with AsyncStreamConsumer(cluster.relay.url, TOPIC, "s", READER) as consumer:
@@ -188,6 +191,7 @@ async def test_consumer_continues_after_a_lost_link_moves_and_a_new_leader(clust
     assert (await cluster.admin.get_stats(TOPIC))["subscriptions"]["s"]["consumers"] == []
 
 
+@pytest.mark.nightly
 async def test_losing_either_side_closes_the_other(cluster: Cluster) -> None:
     async with open_socket(cluster.relay.url, READER) as socket:
         assert await register(socket) == "assignment"
@@ -293,6 +297,7 @@ def make_identity(leader_id: uuid.UUID, certificate: bytes | None = None) -> For
     )
 
 
+@pytest.mark.nightly
 async def test_limits_of_both_nodes_apply(processes: ProcessFactory) -> None:
     async with start_cluster(processes, SCALABLE_MAX_SOCKETS_PER_ROLE="1") as cluster:
         async with open_socket(cluster.relay.url, READER) as socket:

@@ -113,6 +113,7 @@ async def test_skip_repeats_no_unfinished_message(
         await until_backlog(admin, topic, 0)
 
 
+@pytest.mark.nightly
 async def test_subscription_deletion_stops_consumer(live_node: LiveNode, topic: str, admin: Admin) -> None:
     await fill(live_node, topic, 0, 5)
     async with member(live_node, topic, "a") as consumer:

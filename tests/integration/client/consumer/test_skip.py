@@ -21,6 +21,7 @@ async def skip(admin: Admin, topic: str, offset: int) -> None:
     await asyncio.to_thread(admin.skip, topic, "s", message={"segmentId": 0, "offset": offset})
 
 
+@pytest.mark.sweep(rest="nightly")
 async def test_worker_passes_skipped_messages_and_repeats_no_running_one(
     live_node: LiveNode, admin: Admin, topic: str, consumer: AsyncStreamConsumer
 ) -> None:

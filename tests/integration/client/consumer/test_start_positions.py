@@ -26,6 +26,7 @@ async def test_subscription_starts_at_checkpoint(live_node: LiveNode, admin: Adm
     assert await first_value(live_node, topic, Checkpoint(incarnation, {0: 7})) == 7
 
 
+@pytest.mark.nightly
 async def test_subscription_starts_at_timestamp(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 20)
     async with AsyncStreamConsumer(live_node.url, topic, "other", live_node.admin_token) as consumer:
@@ -41,6 +42,7 @@ async def test_checkpoint_from_another_incarnation_is_rejected(
         await first_value(live_node, topic, Checkpoint(incarnation + 1, {0: 7}))
 
 
+@pytest.mark.nightly
 async def test_queue_starts_at_datetime(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 3)
     for year, backlog in ((2000, 3), (3000, 0)):

@@ -63,7 +63,7 @@ def backlog(admin: Admin, topic: str, kind: str) -> int:
     return admin.get_subscription(topic, kind)["msgBacklog"]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", KINDS)
 async def test_batch_loop_commits_each_message_once_across_aborts_and_a_split(
     live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient, kind: str
@@ -270,6 +270,7 @@ def count_reservations(transaction_ids: list[str]) -> int:
     return int(count)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["Stream", "MultiTopicStream", "Queue", "MultiTopicQueue"])
 async def test_concurrent_transactions_do_not_wait_for_each_others_responses(
     live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient, kind: str
@@ -295,6 +296,7 @@ async def test_concurrent_transactions_do_not_wait_for_each_others_responses(
         assert backlog(admin, topic, kind) == 0
 
 
+@pytest.mark.nightly
 async def test_node_answers_the_requests_of_a_group_in_order(
     live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
 ) -> None:

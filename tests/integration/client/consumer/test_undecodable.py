@@ -64,6 +64,7 @@ WAYS = {
 }
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("acknowledge", WAYS.values(), ids=WAYS)
 def test_later_acknowledgement_leaves_it_out(acknowledge: Callable[[Any, Any], object]) -> None:
     with StreamConsumer(topic=TOPIC, subscription="s", serializer=JSON) as consumer:

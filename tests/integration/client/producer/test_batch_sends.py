@@ -59,6 +59,7 @@ async def test_invalid_message_rejects_the_whole_call(live_node: LiveNode, admin
     )
 
 
+@pytest.mark.nightly
 def test_threads_keep_their_order_under_backpressure(live_node: LiveNode, admin: Admin, topic: str) -> None:
     values = [b"%d" % number for number in range(200)]
     with Producer(live_node.url, topic, live_node.admin_token, max_pending_messages=50) as producer:

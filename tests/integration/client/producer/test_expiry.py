@@ -11,6 +11,7 @@ from tests.support.processes import LiveNode
 from tests.support.waiting import eventually
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_state_expires_by_kind_of_producer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     def expiries_after(interval: str) -> list[str]:

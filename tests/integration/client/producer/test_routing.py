@@ -47,6 +47,7 @@ class Traffic:
         await self._producer.flush()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_batches_follow_a_node_that_joins_fails_and_dies(
     processes: ProcessFactory, monkeypatch: pytest.MonkeyPatch

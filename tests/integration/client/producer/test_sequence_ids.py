@@ -106,6 +106,7 @@ async def test_each_message_keeps_its_delivery_time(live_node: LiveNode, admin: 
     assert len(set(delivery_times)) == 3
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_split_under_load_needs_no_lookups_and_logs_little(
     live_node: LiveNode,

@@ -68,6 +68,7 @@ async def send_forever(producer: AsyncProducer) -> None:
             await producer.send("k", "more")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_stalled_producer_does_not_stall_the_others(
     live_node: LiveNode, admin: Admin, topic: str
@@ -97,6 +98,7 @@ async def test_stalled_producer_does_not_stall_the_others(
         assert proxy.connections == 1
 
 
+@pytest.mark.nightly
 async def test_connection_is_shared_only_within_its_token_and_limit(
     live_node: LiveNode, admin: Admin, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,6 +34,7 @@ async def node_with_unpublished_traffic(transactional_db: None, redis_url: str) 
             await node.stop()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("error", "lateness_seconds", "is_lost"),
     [(OperationalError, 300, True), (None, 0, True), (None, 300, False)],

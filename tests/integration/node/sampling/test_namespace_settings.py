@@ -101,6 +101,7 @@ def intervals(found: Collection[TopicRecord], milliseconds: int) -> dict[int, in
     return dict.fromkeys((topic.incarnation for topic in found), milliseconds)
 
 
+@pytest.mark.nightly
 async def test_namespace_policy_change_refreshes_its_topics(
     live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -119,6 +120,7 @@ async def test_namespace_policy_change_refreshes_its_topics(
         assert await watcher.until(intervals(others, 200)) == [others[0].incarnation]
 
 
+@pytest.mark.nightly
 async def test_restart_picks_up_missed_changes(live_node: LiveNode) -> None:
     ours = await run_sync(make, "ours", 2)
     watcher = Watcher()
@@ -137,6 +139,7 @@ async def is_unwatched() -> bool:
     return not is_watched(notifier)
 
 
+@pytest.mark.nightly
 async def test_empty_namespace_is_unwatched(live_node: LiveNode) -> None:
     (topic,) = await run_sync(make, "ours", 1)
     watcher = Watcher()
@@ -158,6 +161,7 @@ class DeletingWatcher(Watcher):
         return found
 
 
+@pytest.mark.nightly
 async def test_namespace_is_unwatched_if_topic_is_deleted_between_reads(live_node: LiveNode) -> None:
     (topic,) = await run_sync(make, "ours", 1)
     watcher = DeletingWatcher()

@@ -246,6 +246,7 @@ async def test_slow_reader_is_closed_without_blocking_others(no_polling: None, s
     assert len(namespace_feeds) == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_closed_watches_leak_nothing(no_polling: None, reads: list[str]) -> None:
     name = await run_sync(create, SPACE, "there")

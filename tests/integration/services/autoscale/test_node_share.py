@@ -68,6 +68,7 @@ def find_obstacles() -> dict[str, str]:
     }
 
 
+@pytest.mark.nightly
 def test_following_the_advice_of_each_problem_spreads_the_topic(topic: TopicRecord) -> None:
     assert evaluate(topic) == "SINGLE_NODE"
     assert find_obstacles()["SINGLE_NODE"].startswith("Add a node")

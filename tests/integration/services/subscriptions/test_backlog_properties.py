@@ -152,6 +152,7 @@ class History:
             offset = page.next_offset
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_backlog_matches_messages_read(storage: SegmentStorage, seed: int) -> None:

@@ -91,6 +91,7 @@ def test_message_that_is_set_aside_or_returns_during_a_count_is_counted_once(ret
     assert count_backlogs(topic.incarnation, read_layout(topic), cursors, Scan()) == {"s": 3}
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_key_a_million_offsets_back_is_estimated_but_skipped_exactly() -> None:
     group = stuck_group(batches=2_000, keys=500)

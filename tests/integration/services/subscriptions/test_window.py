@@ -75,7 +75,7 @@ def take_random_step(group: Group, rng: random.Random) -> None:
         group.drain(key.segment_id, hashes=key.hashes)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.django_db
 @pytest.mark.parametrize("seed", range(4))
 def test_window_assigns_what_all_ancestors_allow(seed: int) -> None:

@@ -265,6 +265,7 @@ def churn(topic: TopicRecord, group: Group, *, generations: int) -> None:
         pruning.sweep_topic(incarnation=topic.incarnation)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_row_counts_are_stable_across_layout_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "MAX_PRUNED_SEGMENTS", 10)

@@ -184,6 +184,7 @@ def through(binary: TcpProxy, web: TcpProxy) -> dict[str, str]:
     return {"PULSAR_URL": binary.url.replace("http", "pulsar"), "PULSAR_ADMIN_URL": web.url}
 
 
+@pytest.mark.nightly
 async def test_hanging_broker_holds_no_thread_connection_or_delivery_attempt(
     start_node: StartNode, pulsar_cluster: PulsarCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -89,6 +89,7 @@ def test_append_during_the_comparison_is_no_loss(key: SegmentKey, monkeypatch: p
     assert lost_batches.skip_lost_batches(name=ORDERS).losses == {}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("remedy", ["threshold", "larger batches", "postgres"])
 def test_small_batches_are_reported_with_a_remedy(key: SegmentKey, settings: Any, remedy: str) -> None:
     def send(batches: int, size_bytes: int = 1_000) -> None:
@@ -113,6 +114,7 @@ def test_small_batches_are_reported_with_a_remedy(key: SegmentKey, settings: Any
     assert len(read_all(storage, key)) == 221
 
 
+@pytest.mark.nightly
 def test_large_batches_are_reported_only_if_they_keep_staying_inline(key: SegmentKey) -> None:
     encoded = encode_batch([Record("k", b"x" * 6 * 2**20)], published_at_ms=0)
     commit(upload(key, 0))

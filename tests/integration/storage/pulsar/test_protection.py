@@ -198,6 +198,7 @@ def test_hold_alone_protects_without_topic_level_policies(
     assert read_from_broker(key) == [1]
 
 
+@pytest.mark.nightly
 def test_sweeps_that_run_out_of_time_reach_every_topic(key: SegmentKey, admin: PulsarAdmin) -> None:
     keys = [key, new_store(storage), new_store(storage)]
     for store in keys:
@@ -210,6 +211,7 @@ def test_sweeps_that_run_out_of_time_reach_every_topic(key: SegmentKey, admin: P
         assert sum(held_entries(admin, topic_path(store)) for store in keys) == repaired
 
 
+@pytest.mark.nightly
 def test_nodes_can_create_a_topic_at_once_and_a_limit_is_reported(
     admin: PulsarAdmin, pulsar_namespace: str
 ) -> None:
@@ -227,6 +229,7 @@ def test_nodes_can_create_a_topic_at_once_and_a_limit_is_reported(
         namespace.create_topic(f"{pulsar_namespace}/another")
 
 
+@pytest.mark.nightly
 def test_producer_of_a_sealed_segment_is_closed(
     key: SegmentKey, admin: PulsarAdmin, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -98,6 +98,7 @@ def test_namespace_keeps_every_entry(
     assert admin.get(f"{namespace}/messageTTL") == 600
 
 
+@pytest.mark.nightly
 def test_reads_use_the_cache_then_a_reader_or_the_admin_api(key: SegmentKey) -> None:
     def reads() -> list[float]:
         return [cluster.READ_BATCHES.labels(source)._value.get() for source in ("cache", "reader", "admin")]
@@ -293,6 +294,7 @@ def test_divided_skip_reads_entries_and_its_backlog_survives_an_outage(settings:
     assert not read_backlog(subscription, topic.layout).exact
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("pulsar_storage")
 def test_preview_counts_payloads_in_pulsar_without_the_broker(settings: Any) -> None:
     Rest().call("PUT", f"{NAMESPACE}/expiring")
@@ -321,6 +323,7 @@ def test_new_segment_stores_nothing_inline_during_a_known_outage(key: SegmentKey
         payloads.upload(request(new_store(storage), batch(0, 1)))
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("pulsar_storage")
 def test_tight_disk_deletes_only_what_frees_it(settings: Any, tmp_path: Path) -> None:
     def store_acknowledged(name: str, places: str) -> SegmentKey:
@@ -354,6 +357,7 @@ def test_tight_disk_deletes_only_what_frees_it(settings: Any, tmp_path: Path) ->
     assert reclaim(100) == [0, 2, 4, 4]
 
 
+@pytest.mark.nightly
 def test_health_sees_faults_that_the_admin_api_hides(key: SegmentKey, settings: Any) -> None:
     def describe() -> str:
         (pulsar,) = (each for each in check_health().components if each.kind == "pulsar")

@@ -172,6 +172,7 @@ def test_jobs_say_that_the_day_has_no_history(session: SparkSession, tmp_path: P
     assert (result["policies"], result["notice"].endswith(f"recorded load {reason}")) == ([], True)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("file_count", [1, 2])
 def test_compaction_preserves_rows(
     session: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file_count: int
@@ -236,6 +237,7 @@ def test_spark_replay_matches_local_replay(session: SparkSession, tmp_path: Path
     assert {policy["policy"]: policy["topics"] for policy in result["policies"]} == dict.fromkeys(rules, 2)
 
 
+@pytest.mark.nightly
 def test_key_distribution_follows_recorded_parts(session: SparkSession) -> None:
     rows = [
         *two_segments("public/default/a", 0, (32.0, 0.0)),

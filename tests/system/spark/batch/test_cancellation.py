@@ -128,6 +128,7 @@ def test_signal_cancels_job(start: Start, history: Path, number: signal.Signals,
     assert not any(each.is_running() for each in java)
 
 
+@pytest.mark.nightly
 def test_job_waiting_for_lock_is_cancelled_silently(start: Start, history: Path) -> None:
     lock = history.parent / "policy_replay.lock"
     with lock.open("w") as held:

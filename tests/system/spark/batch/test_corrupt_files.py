@@ -91,6 +91,7 @@ def test_compaction_leaves_corrupt_file_in_place(session: SparkSession, history:
     assert pq.read_table(written, partitioning=None).num_rows == 2 * MINUTES
 
 
+@pytest.mark.nightly
 def test_compaction_continues_after_failed_day(
     session: SparkSession, history: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +121,7 @@ def test_invalid_day_directories_are_ignored(session: SparkSession, history: Pat
     assert compact.compact(session, str(history), before=TOMORROW)["days"] == 1
 
 
+@pytest.mark.nightly
 def test_error_summary_includes_root_cause(session: SparkSession, history: Path) -> None:
     damaged = RecordedFiles((DAMAGED,), ())
     with pytest.raises(Py4JJavaError) as failed:
@@ -133,6 +135,7 @@ def test_error_summary_includes_root_cause(session: SparkSession, history: Path)
     assert "\tat " not in message
 
 
+@pytest.mark.nightly
 def test_error_summary_reports_full_disk_once() -> None:
     message = (
         "An error occurred.\n: org.apache.spark.SparkException: [TASK_WRITE_FAILED] Task failed\n\tat a.b(c)"

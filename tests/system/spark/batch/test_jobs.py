@@ -192,6 +192,7 @@ def test_worker_runs_every_job_kind(
     assert {row["policy"] for row in csv.DictReader(io.StringIO(results))} == policies.keys()
 
 
+@pytest.mark.nightly
 def test_job_is_retried_after_worker_crash_and_cancelled_in_mid_run(
     admin: Admin, processes: ProcessFactory, java: dict[str, str], online_command: Command, tmp_path: Path
 ) -> None:

@@ -88,6 +88,7 @@ def test_flights_are_counted_once_through_scaling_and_a_kill(
     assert (subscription["job"]["engine"], subscription["job"]["running"]) == ("spark", True)
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("session", "celery_worker_process")
 def test_guide_copies_in_order_and_writes_updates(admin: Admin, live_node: LiveNode, tmp_path: Path) -> None:
     """One trigger must read a backlog that is not in alphabetical order, across a split.
@@ -148,6 +149,7 @@ def record(*names: str) -> str:
     return json.dumps({"type": "record", "name": "Order", "fields": fields})
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("formats")
 def test_avro_values_keep_their_meaning_when_the_schema_changes(
     session: SparkSession, admin: Admin, live_node: LiveNode
@@ -172,6 +174,7 @@ def test_avro_values_keep_their_meaning_when_the_schema_changes(
     ] == decoded
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("formats")
 def test_other_formats_are_decoded(session: SparkSession, admin: Admin) -> None:
     files = descriptor_pb2.FileDescriptorSet()

@@ -224,6 +224,7 @@ def test_trigger_fills_its_limit_with_the_oldest_messages(
     assert found == [list(range(15)), list(range(15, 30)), list(range(30, 40))]
 
 
+@pytest.mark.nightly
 def test_idle_query_backs_off_until_a_message_arrives(
     source: Source, a: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,6 +242,7 @@ def test_idle_query_backs_off_until_a_message_arrives(
     assert (offset["positions"], pauses_seconds[-1]) == ({"0": 1}, 0)
 
 
+@pytest.mark.nightly
 def test_scheduled_run_reports_its_wait_and_its_end(
     source: Source, a: TopicRecord, live_node: LiveNode
 ) -> None:
@@ -371,6 +373,7 @@ def test_first_micro_batch_skips_deleted_messages_unless_it_is_replayed(
         read(restarted, restarted.partitions(restarted.initialOffset(), end))
 
 
+@pytest.mark.nightly
 def test_query_is_seen_between_triggers(
     source: Source, a: TopicRecord, live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

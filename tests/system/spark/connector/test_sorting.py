@@ -17,6 +17,7 @@ def test_order_does_not_depend_on_spilling(run_bytes: int) -> None:
         assert pa.concat_tables(chunks) == table.sort_by([("key", "ascending"), ("value", "ascending")])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_memory_does_not_grow_with_the_partition() -> None:
     run_bytes, random_bytes, before = 2**20, random.Random(1).randbytes, pa.total_allocated_bytes()

@@ -405,11 +405,13 @@ def test_reader_raises_typed_errors(live_node: LiveNode, stream: Stream, topic: 
         make_reader(stream.options, url="http://127.0.0.1:1").initialOffset()
 
 
+@pytest.mark.nightly
 def test_reader_fails_over_to_next_node(live_node: LiveNode, stream: Stream, topic: TopicRecord) -> None:
     reader = make_reader(stream.options, url=f"http://127.0.0.1:1,{live_node.url}")
     assert reader.initialOffset()["incarnation"] == topic.incarnation
 
 
+@pytest.mark.nightly
 def test_compressed_page_is_decoded_in_steps() -> None:
     part = SegmentSlice(TopicName.resolve("t"), incarnation=1, segment_id=3, first=1, end=9)
     batch = encode_batch([Record("k", bytes(5_000_000))], published_at_ms=1, codec=Codec.ZSTD)

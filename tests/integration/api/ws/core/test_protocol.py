@@ -75,7 +75,7 @@ async def read_failure(peer: Peer) -> tuple[str, int]:
     return (await peer.wait_for(ErrorFrame)).code, await peer.close_code()
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("path", ENDPOINTS)
 async def test_invalid_first_frame_closes(live_node: LiveNode, topic: TopicRecord, path: str) -> None:
     cases: list[tuple[str | bytes, str, int]] = [
@@ -146,6 +146,7 @@ async def test_invalid_frame_after_hello_closes(live_node: LiveNode, topic: Topi
                 assert await read_failure(peer) == (code, close_code), (path, sent[:60])
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("path", [*ENDPOINTS, "lookup/public/default/orders", "topics/public/default"])
 async def test_welcome_reports_protocol_node_and_limits(
     processes: ProcessFactory, topic: TopicRecord, path: str
@@ -161,12 +162,14 @@ async def test_welcome_reports_protocol_node_and_limits(
         assert welcome.node == node.url
 
 
+@pytest.mark.nightly
 async def test_missing_hello_times_out(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_SOCKET_HELLO_SECONDS="0.3")
     async with raw_socket(node, PRODUCE) as peer:
         assert await read_failure(peer) == ("hello_missing", 4425)
 
 
+@pytest.mark.nightly
 async def test_frames_for_unattached_segment_keep_socket_open(
     live_node: LiveNode, topic: TopicRecord
 ) -> None:
@@ -179,6 +182,7 @@ async def test_frames_for_unattached_segment_keep_socket_open(
         assert await peer.expect(Detached) == Detached(segment_id=5, generation=1)
 
 
+@pytest.mark.nightly
 async def test_close_frame_closes_normally(live_node: LiveNode, topic: TopicRecord) -> None:
     for path in ENDPOINTS:
         async with socket(live_node, path, consumer="c") as peer:

@@ -1,5 +1,7 @@
 """A job does not cost as much as the batch that it was sent in."""
 
+import pytest
+
 from scalable.api.sessions.queue.reader import PAGE_BYTES
 from scalable.api.sessions.queue.recent import MAX_BATCHES, RecentBatches
 from scalable.db.prepared import execute
@@ -18,6 +20,7 @@ async def wait_until_returned(consumer: QueuePeer) -> None:
     await consumer.wait_for(Renewed)
 
 
+@pytest.mark.nightly
 async def test_later_jobs_and_retries_do_not_read_their_batch_again(live_node: LiveNode) -> None:
     topic = await run_sync(make_queue)
     await publish(topic, some(5))
@@ -36,6 +39,7 @@ async def test_later_jobs_and_retries_do_not_read_their_batch_again(live_node: L
         assert [(each.value[-2:], each.deliveries) for each in await b.take(2)] == [(b":1", 2), (b":2", 1)]
 
 
+@pytest.mark.nightly
 async def test_retries_from_cached_batches_fill_at_most_a_page(live_node: LiveNode) -> None:
     topic, value = await run_sync(make_queue), bytes(PAGE_BYTES // 4)
     await publish(topic, batch(any_keys(12), value=value))

@@ -186,6 +186,7 @@ async def test_waiting_for_messages_does_not_use_up_lease(
     assert len([each for each in found if each.batches]) == 1
 
 
+@pytest.mark.nightly
 async def test_many_consumers_with_short_leases_receive_everything(live_node: LiveNode) -> None:
     topic, got = await run_sync(make_queue), set[int]()
     complete = asyncio.Event()

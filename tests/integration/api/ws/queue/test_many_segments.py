@@ -69,6 +69,7 @@ async def test_disconnect_returns_claims_of_all_segments(small_node: LiveNode) -
     assert {each.deliveries for each in again} == {2}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("permits", [0, 1_000], ids=["never-asked", "found-nothing"])
 async def test_idle_segments_do_not_delay_disconnect(processes: ProcessFactory, permits: int) -> None:
     """The idle segments' cursors are locked, so any attempt to return their claims would block."""
@@ -114,6 +115,7 @@ async def test_frames_span_segments_and_errors_stay_separate(live_node: LiveNode
         assert {each.segment_id: each.code for each in errors} == {3: "cursor_reset", 99: "segment_not_found"}
 
 
+@pytest.mark.nightly
 async def test_claims_of_all_segments_are_renewed_and_returned_in_one_commit(live_node: LiveNode) -> None:
     await run_sync(append_everywhere, await run_sync(make_queue, segments=SEGMENTS), "one")
     async with queue_peer(live_node, "a") as a:
@@ -131,6 +133,7 @@ async def test_claims_of_all_segments_are_renewed_and_returned_in_one_commit(liv
         assert len(commits) == 1
 
 
+@pytest.mark.nightly
 async def test_renewal_holds_no_cursor_while_it_waits_for_a_busy_one(live_node: LiveNode) -> None:
     def count_attempts() -> int:
         return len(prepared.execute("SELECT cursor_id FROM segment_pending WHERE reported"))
@@ -155,6 +158,7 @@ async def test_renewal_holds_no_cursor_while_it_waits_for_a_busy_one(live_node: 
         assert [(await a.wait_for(Renewed)).complete for _ in renewals] == [True] * 3
 
 
+@pytest.mark.nightly
 async def test_busy_cursor_is_claimed_after_the_others(live_node: LiveNode) -> None:
     await run_sync(append_everywhere, await run_sync(make_queue, segments=3), "one")
     locked, done = threading.Event(), threading.Event()
