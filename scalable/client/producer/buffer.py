@@ -235,7 +235,8 @@ class SendBuffer:
                     if self._accept(entries, handle):
                         break
                     await self._progress.wait()
-        except _REFUSED_FOR_NOW:
+        # The send timeout cancels the wait, and so may a timeout of the application.
+        except (*_REFUSED_FOR_NOW, asyncio.CancelledError):
             self.sequences.record_unsent(entries)
             raise
         finally:

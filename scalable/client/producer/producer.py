@@ -542,7 +542,6 @@ class AsyncProducer(Generic[SentT]):
             async with asyncio.timeout(remaining_seconds):
                 await self._buffer.add(entries, handle)
         except TimeoutError:
-            self._buffer.sequences.record_unsent(entries)
             raise self._timeout("The buffer stayed full, so this message was not sent") from None
 
     def _accumulate(self, entries: list[Entry | Run]) -> None:

@@ -9,7 +9,7 @@ from scalable.client.producer.accumulator import SendResult
 from scalable.client.producer.batches import Entry, MessageId, Run
 from scalable.client.producer.buffer import SendBuffer
 from scalable.client.producer.receipts import AsyncReceipt, peek_error
-from scalable.domain.errors import DiskFull
+from scalable.domain.errors import DiskFull, SequenceSkipped
 
 
 class Harness:
@@ -102,6 +102,22 @@ async def test_refused_id_is_sent_again_only_after_the_later_ids_have_results() 
     assert not resending.done()
     buffer.complete([SendResult(in_flight, MessageId(1, 0, 0))])
     await resending
+
+
+async def test_no_id_passes_one_whose_wait_for_space_was_cancelled() -> None:
+    harness = Harness()
+    buffer = harness.buffer
+    for sequence in range(1, 11):
+        await buffer.add(make_explicit(sequence), Future())
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await buffer.add(make_explicit(11), Future())
+    harness.confirm_first()
+
+    with pytest.raises(SequenceSkipped, match="refused sequence 11"):
+        await buffer.add(make_explicit(12), Future())
+    await buffer.add(make_explicit(11), Future())
 
 
 @pytest.mark.parametrize("ending", ["ignored", "cancelled", "timed out"])
