@@ -82,8 +82,15 @@ def cluster_home(directory: Path, account: Account, *, disposable: bool = False)
         return directory
 
     if data.exists():
+        owner_id = data.stat().st_uid
+        if owner_id not in {0, account.user}:  # One `sudo ./run` must not take a user's database away.
+            raise LaunchError(
+                f"the database in {data} belongs to user {owner_id}",
+                f"run as that user, or take it over with: chown -R root {directory.parent}",
+            )
+
         if _can_reach(directory, account):
-            if data.stat().st_uid == 0:  # Root has copied the directory.
+            if owner_id == 0:  # Root has copied the directory.
                 _hand_over(data, account)
             return directory
         home = _relocate(directory, account)

@@ -113,6 +113,16 @@ def test_database_follows_a_directory_that_was_moved_out_of_reach():
     assert start("a") == data
 
 
+def test_root_does_not_take_the_database_of_another_user():
+    data = Path("a/postgres/data")
+    data.mkdir(parents=True)
+    os.chown(data, 1_234, 1_234)
+
+    with pytest.raises(LaunchError, match="belongs to user 1234"):
+        start("a")
+    assert list(data.parent.iterdir()) == [data]
+
+
 def test_unavailable_database_is_not_replaced_by_an_empty_one():
     data = install("a")
     with pytest.raises(LaunchError, match="root created"):
