@@ -5,6 +5,7 @@ import json
 import re
 import subprocess
 import tomllib
+from annotationlib import Format
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, is_typeddict
@@ -89,7 +90,7 @@ def list_members(owner: type[Any]) -> set[str]:
     """Return the names that a class and our base classes define, including those that a constructor sets."""
     names: set[str] = set()
     for base in list_own_bases(owner):
-        names.update(vars(base), inspect.get_annotations(base))
+        names.update(vars(base), inspect.get_annotations(base, format=Format.STRING))
         if inspect.isfunction(vars(base).get("__init__")):
             names.update(read_attributes(base))
     return names
@@ -140,7 +141,7 @@ def _describe(name: str, value: Any) -> str:
 def _describe_function(name: str, function: Callable[..., Any]) -> str:
     parameters = [
         each.replace(annotation=each.empty, default=each.default if is_literal(each.default) else ...)
-        for each in inspect.signature(function).parameters.values()
+        for each in inspect.signature(function, annotation_format=Format.STRING).parameters.values()
         # Such options have their own class. Griffe would assume that they accept any removed argument.
         if "Unpack[" not in str(each.annotation)
     ]

@@ -5,6 +5,7 @@ import inspect
 import re
 import sys
 import textwrap
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from importlib import import_module
@@ -118,7 +119,7 @@ def _read_signature(function: Callable[..., Any]) -> inspect.Signature:
 
     arguments = [node for node in ast.walk(definition.args) if isinstance(node, ast.arg)]
     annotations = {argument.arg: argument.annotation for argument in arguments}
-    signature = _annotate(inspect.signature(function), annotations)
+    signature = _annotate(inspect.signature(function, annotation_format=Format.STRING), annotations)
     return signature.replace(return_annotation=_unparse(definition.returns))
 
 
@@ -141,7 +142,7 @@ def _read_constructor(owner: type[Any]) -> inspect.Signature | None:
                     fields.setdefault(name, annotation)
 
     # A dataclass, a named tuple or a struct takes its fields.
-    return _annotate(inspect.signature(owner), fields) if fields else None
+    return _annotate(inspect.signature(owner, annotation_format=Format.STRING), fields) if fields else None
 
 
 def _annotate(signature: inspect.Signature, annotations: dict[str, ast.expr | None]) -> inspect.Signature:
