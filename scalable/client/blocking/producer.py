@@ -455,7 +455,11 @@ class Producer(Generic[SentT]):
         """
         portal, _, submitter = self._client.get()
         entries = make_submitted(
-            submitter.buffer.limits, submitter.serializer, messages, submitter.buffer.sequences
+            submitter.buffer.limits,
+            submitter.serializer,
+            messages,
+            submitter.buffer.sequences,
+            is_transactional=transaction is not None,
         )
         if self._process != current_process():
             require_no_inherited_sequence(self._name, entries)

@@ -464,7 +464,13 @@ class AsyncProducer(Generic[SentT]):
     ) -> asyncio.Future[list[MessageId]]:
         """Queue messages without waiting for them to be stored. See `Producer.submit_batch`."""
         await self._ensure_open()
-        entries = make_submitted(self._buffer.limits, self._serializer, messages, self._buffer.sequences)
+        entries = make_submitted(
+            self._buffer.limits,
+            self._serializer,
+            messages,
+            self._buffer.sequences,
+            is_transactional=transaction is not None,
+        )
         future: AsyncBatchReceipt[list[MessageId]] = AsyncBatchReceipt(loop=self._loop)
         results = BatchResults(entries, future)
         future.known_ids = results.ids

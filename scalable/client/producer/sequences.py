@@ -116,6 +116,16 @@ class SequenceValidator:
             if is_unused and not _ends_with_transaction(entry):
                 self._changes.append((entry.sequence, True))
 
+    def record_withheld(self, sequences: Iterable[object]) -> None:
+        """Open the ids of the messages that were not sent because another one of their call is invalid."""
+        is_explicit, last_sequence = self.state
+        if is_explicit is False:
+            return
+
+        for sequence in sequences:
+            if isinstance(sequence, int) and last_sequence < sequence <= MAX_SEQUENCE:
+                self._changes.append((sequence, True))
+
     def record_invalid(self, sequence: Any) -> None:
         """Give up the `sequence` argument of a message that can never be stored, if it has a usable one."""
         with suppress(TypeError):

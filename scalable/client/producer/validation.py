@@ -5,14 +5,15 @@ cheaper. An *explicit* sequence id is one that the application has set. See `bat
 """
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from operator import index
 from typing import Any, Generic
 
 import msgspec
 
-from scalable.client.errors import UsedAfterFork
+from scalable.client.errors import SerializationError, UsedAfterFork
 from scalable.client.producer.batches import (
     ENTRY_OVERHEAD_BYTES,
     LENGTH_BYTES,
@@ -102,6 +103,8 @@ def make_submitted(
     serializer: Serializer | None,
     messages: OutgoingMessages,
     sequences: SequenceValidator,
+    *,
+    is_transactional: bool = False,
 ) -> Submitted:
     """Validate the messages of a batch call. Keyed pairs become one run, and anything else entries."""
     # A list of pairs whose values are already bytes needs no encoding.
@@ -111,10 +114,15 @@ def make_submitted(
             return (run,)
 
     # An iterator may reuse an object, so each message is encoded before the next one is requested.
-    encoded = [
-        _encode_message(limits, serializer, message, position, sequences)
-        for position, message in enumerate(messages)
-    ]
+    encoded: list[Entry | tuple[Any, bytes | None]] = []
+    try:
+        for position, message in enumerate(messages):
+            encoded.append(_encode_message(limits, serializer, message, position, sequences))
+    except (*INVALID_MESSAGE_ERRORS, SerializationError):
+        if not is_transactional:  # A transaction refuses a used id, instead of confirming it.
+            sequences.record_withheld(_list_other_sequences(encoded, messages))
+        raise
+
     run = _make_run(limits, encoded)
     if run is not None:
         return (run,)
@@ -125,6 +133,15 @@ def make_submitted(
         entry.result_index = position
         entries.append(entry)
     return entries
+
+
+def _list_other_sequences(encoded: Sequence[object], messages: OutgoingMessages) -> list[Any]:
+    """Return the ids of the messages around the invalid one, which follows those that are `encoded`."""
+    # The rest of an iterator has not been handed over.
+    rest = islice(messages, len(encoded) + 1, None) if isinstance(messages, Sequence) else ()
+
+    earlier = [entry.sequence for entry in encoded if isinstance(entry, Entry) and entry.explicit_sequence]
+    return earlier + [message.sequence for message in rest if isinstance(message, OutgoingMessage)]
 
 
 def _encode_message(

@@ -60,6 +60,20 @@ def test_permanent_refusal_gives_the_id_up(admin, topic, producer):
     assert not producer.send("key", "3", sequence=3).duplicate
 
 
+def test_no_id_passes_the_valid_messages_of_a_refused_batch(admin, topic, producer):
+    values = {1: b"", 2: bytes(6 * 1024 * 1024), 3: b"", 4: b""}
+    messages = {number: OutgoingMessage("key", value, sequence=number) for number, value in values.items()}
+
+    with pytest.raises(MessageTooLarge):
+        producer.send_batch([messages[1], messages[2], messages[3]])
+    assert producer.refused_sequences == [1, 3]
+    with pytest.raises(SequenceSkipped, match="refused sequence 1"):
+        producer.send_batch([messages[4]])
+
+    producer.send_batch([messages[1], messages[3], messages[4]])
+    assert [record.sequence for record in stored_records(admin, topic)] == [1, 3, 4]
+
+
 @pytest.mark.parametrize("sequences", [(None, None), (1, 2)])
 def test_refusal_that_aborted_a_transaction_does_not_fail_the_next(
     live_node, admin, topic, producer, sequences
