@@ -199,6 +199,8 @@ HEADLESS = {
     "addresses": "ada,ada@example.com\nbob,bob@example.org\n",
     "timestamps": "ada,2026-03-01T10:00:00Z\nbob,2026-03-02T10:00:00Z\n",
     "codes": "ORD-9,lamp\nORD-10,desk\n",
+    "month names": "14-Mar-2026,ada\n2-Apr-2026,bob\n",
+    "amounts": "lamp,CHF 12.50\ndesk,CHF 1'200\n",
     "decimal commas": "lamp;12,50\ndesk;3,00\n",
     "years": "country,2025,2026\nDE,1,2\n",
 }
@@ -206,6 +208,7 @@ JOINED = {
     "byte order marks": f"\ufeff{CLEAN}\ufeff{CLEAN}",
     "marks and quotes": CLEAN + '\ufeff"customer","item"\n',
     "other order and case": CLEAN + "Item, Customer\n",
+    "one column of numbers": "id\n1\n2\nid\n",
     "one column": "\ufeffitem\nlamp\nitem\n\ufeffitem\n",
 }
 
@@ -221,10 +224,16 @@ CASES = [
     read("header of years", "a.csv", "2025,2026\n1,2\n", [(None, '{"2025":"1","2026":"2"}')], header=True),
     read("years beside a name", "a.csv", "a,1,2\n3,4,5\n", [(None, '{"a":"3","1":"4","2":"5"}')]),
     refused("too few names", "a.csv", "1,2,3\n", 1, "column names is 2", columns="a,b"),
+    refused(
+        "names that fit decimal commas", "a.csv", "x;12,50;3\n", 1, "could be", "delimiter", columns="a,b"
+    ),
+    read("header with digits", "a.csv", "icd10\nJ45\n", [(None, '{"icd10":"J45"}')]),
+    refused("total with a currency", "a.csv", "a;b\nx;1,50 €\ny;2 €\nSumme;3,50 €\n", 4, "a total"),
     refused("names and a header", "a.csv", "A,B\n1,2\n", 1, "as a header does", "header", columns="a,b"),
     refused("one column of decimal commas", "a.csv", "Betrag\n1,50\n", 1, "decimal mark", "delimiter"),
     refused("total with thousands", "a.csv", "a;b\nx;1.001,50\ny;2.002\nSumme;3.003,50\n", 4, "a total"),
     refused("total of another label", "a.csv", "a;b;c\nx;u;1,50\ny;v;5\nYhteensä;;6,50\n", 4, "a total"),
+    refused("total in the second column", "a.csv", "a,b,c\n1,x,1.5\n2,y,2\n,Total,3.5\n", 4, "a total"),
     refused("total without a label", "a.csv", "a,b,c\nx,1,u\ny,2,v\nz,4,w\n,7,\n", 5, "a total"),
     *(read(form, *file, ORDERS, key_field="customer") for form, file in SAME_ORDERS.items()),
     *(
@@ -299,6 +308,8 @@ CASES = [
         for case_id, rows in {
             "customer named Total": [("x", "1"), ("y", "2"), ("Total", "7")],
             "sum by coincidence": [("w", "10"), ("x", "20"), ("y", "30"), ("z", "60")],
+            "sum of zeros": [("w", "0.00"), ("x", "9.99"), ("y", "0.00"), ("z", "9.99")],
+            "sum with a refund": [("w", "9.99"), ("x", "5"), ("y", "-5"), ("z", "9.99")],
             "total among the rows": [("x", "1"), ("Total", "1"), ("y", "2"), ("Total", "3")],
             "word in the first row": [("x", "unknown"), ("y", "1"), ("z", "2")],
             "missing values in the first row": [("NA", "NA"), ("1", "2"), ("3", "4")],

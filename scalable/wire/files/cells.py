@@ -82,7 +82,11 @@ def _build_for_avro(schema: Schema, columns: Sequence[str], notation: Notation) 
             continue
 
         read_number = _choose_number_reader(branches, notation)
-        read = read_number or str.strip
+        is_text = any(kind == "string" and node.get("logicalType") != "uuid" for kind, node in branches)
+        read: Callable[[str], str] = read_number or str.strip
+        if is_text and read_number is None:  # Such as Hive's varchar, whose spaces are its own.
+            read = str
+
         if checker is None:
             converters.append(Converter(column, read, read_number is not None))
             continue

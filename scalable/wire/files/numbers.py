@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from functools import cache
 
 from scalable.wire.files.messages import BadInput, Remedy
 
@@ -37,6 +38,8 @@ _PLAIN_INTEGER = re.compile(r"-?(?:[1-9][0-9]*+|0)")
 _PLAIN_NUMBERS = {
     mark: re.compile(rf"{_PLAIN_INTEGER.pattern}(?:[{mark}][0-9]++)?") for mark in DECIMAL_MARKS
 }
+_PLAIN_THOUSANDTHS = re.compile(rf"-?[1-9][0-9]{{0,2}}\.[0-9]{{3}}|{_PLAIN_INTEGER.pattern}")
+_PLAIN_WITHOUT_PROOF = re.compile(r"-?(?:[1-9][0-9]{0,2}[.,][0-9]{3}|[0-9]*+)")
 
 
 def parse_number(cell: str, mark: str) -> str | None:
@@ -60,6 +63,16 @@ def add_up(cells: Sequence[str], mark: str) -> float | None:
     if not _COLUMNS[mark].fullmatch(column):
         return None
     return sum(map(float, column.translate(_TRANSLATIONS[mark]).split()))
+
+
+def find_first_proof(rows: Iterable[tuple[int, list[str]]], columns: Sequence[int]) -> tuple[int, str] | None:
+    """Return the first number in these columns that has only one possible mark, and its line."""
+    with suppress(BadInput):  # A malformed row is refused in its turn, after the rows before it.
+        for line, cells in rows:
+            for column in columns:
+                if not _PLAIN_WITHOUT_PROOF.fullmatch(cells[column]) and _is_proof(cells[column].strip()):
+                    return line, cells[column].strip()
+    return None
 
 
 class BadCell(ValueError):
@@ -91,7 +104,7 @@ class Notation:
     """The decimal mark of one table. Without a choice or an assumption, the first proof decides.
 
     Args:
-        find_mark: Returns the mark that the whole table proves. It is called at most once.
+        find_proof: Returns the whole table's result of `find_first_proof`. It is called at most once.
     """
 
     def __init__(
@@ -99,18 +112,19 @@ class Notation:
         chosen_mark: str | None = None,
         *,
         assumes_point: bool = False,
-        find_mark: Callable[[], str | None] = lambda: None,
+        find_proof: Callable[[], tuple[int, str] | None] = lambda: None,
     ) -> None:
         self.mark: str | None = None
         self._basis: _Basis | None = None
         self._proof = ""
-        self._find_mark = find_mark
+        self._find_proof = cache(find_proof)
         self._is_plain = _PLAIN_INTEGER.fullmatch
 
         if chosen_mark:
             self._decide(chosen_mark, _Basis.CHOSEN)
         elif assumes_point:
-            self._decide(".", _Basis.ASSUMED)
+            self.mark = "."
+            self._basis = _Basis.ASSUMED
 
     @property
     def possible_marks(self) -> list[str]:
@@ -138,7 +152,10 @@ class Notation:
             raise doubt
 
     def read_number(self, cell: str) -> str:
-        """Return a number as JSON writes it, and other text without its outer spaces. Raises BadCell."""
+        """Return a number as JSON writes it, and other text without its outer spaces.
+
+        Raises BadCell, or BadInput for a later number that contradicts this one.
+        """
         return cell.replace(",", ".") if self._is_plain(cell) else self._read(cell.strip())
 
     def read_integer(self, cell: str) -> str:
@@ -162,12 +179,25 @@ class Notation:
                 raise self._refuse_other_mark(cell, self.mark)
             return cell
 
-        # Some spreadsheets separate cells by commas in every country, and put decimal commas in quotes.
-        if self._basis is _Basis.ASSUMED and "," in cell and _is_ambiguous(cell):
-            if self._find_mark() != ".":
-                raise _Ambiguous(cell)
-            self._find_mark = lambda: "."
+        if self._basis is _Basis.ASSUMED and not self._proof:
+            self._check_assumption(cell)
         return number
+
+    def _check_assumption(self, cell: str) -> None:
+        """Some spreadsheets separate cells by commas in every country, and put decimal commas in quotes."""
+        if _is_proof(cell):
+            self._proof = cell
+        elif not _is_ambiguous(cell):
+            return
+        elif found := self._find_proof():
+            line, self._proof = found
+            if not parse_number(self._proof, "."):
+                raise self._refuse_other_mark(self._proof, ".").locate(line)
+        elif "," in cell:
+            raise _Ambiguous(cell)
+
+        # On a pipe, a later plain number can still be the proof that "1,250" needs.
+        self._is_plain = (_PLAIN_NUMBERS["."] if self._proof else _PLAIN_THOUSANDTHS).fullmatch
 
     def _read_first(self, cell: str) -> str:
         """Read a cell while the mark is open."""
@@ -195,6 +225,10 @@ class Notation:
 
         problem += f", but the table is read with a decimal {DECIMAL_MARKS[mark]}"
         return BadCell(problem, Remedy.DECIMAL_MARK, _OTHER_MARKS[mark])
+
+
+def _is_proof(cell: str) -> bool:
+    return bool(parse_number(cell, ".")) != bool(parse_number(cell, ","))
 
 
 def _is_ambiguous(cell: str) -> bool:

@@ -26,7 +26,11 @@ _SPELLED_LABELS = frozenset(
 )
 _FIGURE = re.compile(r"\W*+\d[\W\d]*+")  # Such as -3, $1,209.50 or 2026-01-30
 _DIGIT = re.compile(r"\d")
+_NONZERO_DIGIT = re.compile(r"[1-9]")
 _DIGITS = re.compile(r"\d+")
+_NUMBER = re.compile(r"\d++(?:[.,']\d++)*+")
+_WORD = re.compile(r"[^\W\d]++")
+_CURRENCY_PADDING = "$€£¥ \xa0"
 _VALUE = re.compile(
     rf"""{_FIGURE.pattern}
     | [\W\d]++e[+-]?\d++              # 1.5e-3
@@ -73,8 +77,19 @@ def is_data(first_rows: Sequence[Row]) -> bool:
 def _is_alike(first: str, others: list[str]) -> bool:
     if _VALUE.fullmatch(first):
         return 2 * sum(bool(_VALUE.fullmatch(cell)) for cell in others) >= len(others)
-    # Such as ORD-17 above ORD-18
-    return bool(_DIGIT.search(first)) and {_mask_digits(first)} == set(map(_mask_digits, others))
+    if not others or not _DIGIT.search(first):
+        return False
+
+    # Such as ORD-17 above ORD-18, or 14-Mar-2026 above 2-Apr-2026. But icd10 above J45 is a name.
+    forms = [_NUMBER.sub("0", cell) for cell in (first, *others)]
+    if first[0].isdigit() or forms[0].count("0") > 1:
+        forms = [_WORD.sub("a", form) for form in forms]
+    return 2 * forms[1:].count(forms[0]) > len(others)
+
+
+def is_value(cell: str) -> bool:
+    """Return whether a cell has a number, a date, an address or the like, as opposed to words."""
+    return bool(_VALUE.fullmatch(cell.strip()[:MAX_VALUE_CHARACTERS]))
 
 
 def _mask_digits(cell: str) -> str:
@@ -141,54 +156,63 @@ class _ColumnSum:
     """The sum of the last column that starts with a number, for each decimal mark that fits its cells."""
 
     def __init__(self, first_cells: list[str], marks: list[str]) -> None:
-        numbers = [index for index, cell in enumerate(first_cells) if index and _is_number(cell.strip())]
+        numbers = [index for index, cell in enumerate(first_cells) if index and _is_number(cell)]
         self.index = max(numbers, default=len(first_cells) - 1)
         self.waiting: list[str] = []
-        self.count = 0
-        """The cells other than zero. Counting stops once there are enough for any rule."""
+        self.first_summands: list[str] = []
+        """The first cells other than zero."""
+        self._has_currency = first_cells[self.index] != first_cells[self.index].strip(_CURRENCY_PADDING)
         self._sums = dict.fromkeys(marks, 0.0)
 
     def add_waiting(self) -> None:
+        if len(self.first_summands) <= MIN_COMPARED_ROWS:
+            self.first_summands += filter(_NONZERO_DIGIT.search, self.waiting)
+        if self._has_currency and self._sums:
+            self.waiting[:] = [cell.strip(_CURRENCY_PADDING) for cell in self.waiting]
+
         if "".join(self.waiting).isdigit():  # Either mark gives the same sum.
             parts = dict.fromkeys(self._sums, add_up(self.waiting, "."))
         else:
             parts = {mark: add_up(self.waiting, mark) for mark in self._sums}
         self._sums = {mark: self._sums[mark] + part for mark, part in parts.items() if part is not None}
-        if self.count <= MIN_COMPARED_ROWS:
-            self.count += len(self.waiting) - self.waiting.count("") - self.waiting.count("0")
         self.waiting.clear()
 
     def find_in(self, cells: list[str]) -> float | None:
         """Return the sum if the row has it in this column."""
         for mark, total in self._sums.items():
-            number = parse_number(cells[self.index].strip(), mark)
+            number = parse_number(cells[self.index].strip().strip(_CURRENCY_PADDING), mark)
             if number and math.isclose(float(number), total):
                 return float(number)
         return None
 
 
 def _is_number(cell: str) -> bool:
-    return any(parse_number(cell, mark) for mark in DECIMAL_MARKS)
+    return any(parse_number(cell.strip().strip(_CURRENCY_PADDING), mark) for mark in DECIMAL_MARKS)
 
 
 def _is_total(cells: list[str], previous: list[str], column: _ColumnSum) -> bool:
     """A total has a label and only figures. It leaves other columns empty, or has the sum of a column."""
-    figures = [cell for cell in cells[1:] if cell.strip()]
+    filled = [cell for cell in cells if cell.strip()]
+    has_label = cells[0].strip() or not _FIGURE.fullmatch(filled[0])  # It can stand beside the figures.
+    label, *figures = filled if has_label else ["", *filled]
     if not figures or not all(map(_FIGURE.fullmatch, figures)):
         return False
 
-    label = cells[0].strip(" :").lower()
+    label = label.strip(" :").lower()
     has_gap = any(above.strip() and not cell.strip() for cell, above in zip(cells, previous, strict=True))
     total = column.find_in(cells)
     if label in TOTAL_LABELS:
         return has_gap or total is not None
-    if not total or column.count < MIN_COMPARED_ROWS or _DIGIT.search(label):
+    summands = column.first_summands
+    if not total or len(summands) < MIN_COMPARED_ROWS or _DIGIT.search(label):
+        return False
+    if cells[column.index] in summands:  # The others cancel out, as a sale and its refund do.
         return False
 
     # The label can be in any language. But 1, 2 and 3 are data, so the sum must be no coincidence.
     signs = [
         has_gap,
-        column.count > MIN_COMPARED_ROWS,
+        len(summands) > MIN_COMPARED_ROWS,
         not total.is_integer() or len(f"{abs(total):.0f}".strip("0")) > 2,
         any(known in label for known in TOTAL_LABELS),
     ]

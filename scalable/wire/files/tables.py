@@ -19,8 +19,8 @@ from scalable.domain.schemas import Schema
 from scalable.wire.files.cells import build_converters
 from scalable.wire.files.lines import Text
 from scalable.wire.files.messages import BadInput, InputMessage, Remedy
-from scalable.wire.files.numbers import BadCell, Notation, parse_number
-from scalable.wire.files.remarks import Row, is_data, refuse_data, refuse_total, refuse_units
+from scalable.wire.files.numbers import BadCell, Notation, find_first_proof, parse_number
+from scalable.wire.files.remarks import Row, is_data, is_value, refuse_data, refuse_total, refuse_units
 from scalable.wire.records.batch import Record
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
@@ -30,6 +30,7 @@ SAMPLE_LINES = 30
 SAMPLE_CHARACTERS = 256 * 1024
 TITLE_ADVICE = "If there is a title above the header, remove it"
 _EMPTY_LINE = re.compile(r'(?:[\s,;|]|"")*+')
+_SEPARATING_COMMA = re.compile(r"(?<![0-9]),|,(?![0-9])")
 _DELIMITER_LINE = re.compile(r'"?sep=([^"\r\n])"?\s*+')  # Excel's way to state the delimiter
 
 type Line = tuple[int, str]
@@ -94,6 +95,9 @@ class Table:
             _check_names(names, first_row, has_header)
         self._lay_out(self._header.cells if names is None else names, first_rows)
 
+        # In a single column of words, a value can be the same word as the name.
+        starts_with_value = bool(first_rows) and is_value(first_rows[0].cells[0])
+        self._may_repeat_name = len(self.columns) == 1 and not starts_with_value
         if len(self.columns) == 1 and names is None:
             _refuse_title(sample, [delimiter] if delimiter else list(DELIMITERS))
         # A table of one column has no delimiter that could tell where it was saved.
@@ -137,14 +141,10 @@ class Table:
 
         number_columns: list[int] = []
 
-        def survey(surveyed: Notation) -> str | None:
-            if number_columns and read_again:
-                with closing(read_again()) as all_rows:
-                    surveyed.survey(all_rows, number_columns)
-            return surveyed.mark
-
         notation = Notation(
-            decimal_mark, assumes_point=self._assumes_point, find_mark=lambda: survey(Notation())
+            decimal_mark,
+            assumes_point=self._assumes_point,
+            find_proof=lambda: _scan(find_first_proof, read_again, number_columns),
         )
         encode = msgspec.json.Encoder().encode
         line = self._header.line
@@ -153,7 +153,9 @@ class Table:
             numbers = {converter.column for converter in converters if converter.reads_numbers}
             number_columns.extend(index for index, name in enumerate(columns) if name in numbers)
             if number_columns:
-                self.decimal_mark = notation.mark or survey(notation)
+                if notation.mark is None:
+                    _scan(notation.survey, read_again, number_columns)
+                self.decimal_mark = notation.mark
 
             rows: Iterator[tuple[int, list[str]]] = self.read_values()
             if not self._is_live:  # To find the last row, a row must wait for the next.
@@ -176,8 +178,7 @@ class Table:
 
         for line, cells in self._rows:
             is_header = cells[0].strip().lower() in starts and _fold(cells) == header
-            # In a table of one column, a value can be the same word as the name.
-            if is_header and (len(self.columns) > 1 or line == self._marked_line):
+            if is_header and (not self._may_repeat_name or line == self._marked_line):
                 raise BadInput(line, "repeats the header. Remove it, or send each of the joined files")
             yield line, cells if len(cells) == plain_width else self._select(Row(line, cells))
 
@@ -231,6 +232,16 @@ class Table:
                 problem = f"begins a row of more than {max_bytes:,} bytes"
                 raise BadInput(self._row_line, f"{problem}. Look for a quote that is not closed")
             yield line
+
+
+def _scan[T](
+    search: Callable[[Values, list[int]], T], read_again: Callable[[], Values] | None, columns: list[int]
+) -> T | None:
+    """Search these columns of the whole table. Return None for a pipe, which can be read only once."""
+    if read_again is None:
+        return None
+    with closing(read_again()) as rows:
+        return search(rows, columns)
 
 
 def _skip_empty(lines: Iterator[Line]) -> Line | None:
@@ -322,7 +333,9 @@ def _choose_delimiter(sample: list[Line], width: int | None, *, refuses_data: bo
     candidates = [delimiter for delimiter, rows in tables.items() if rows and len(rows[0].cells) > 1]
 
     fitting = [delimiter for delimiter in candidates if len(tables[delimiter][0].cells) == width]
-    candidates = fitting or candidates
+    # Decimal commas can fit too few names by chance, as two names fit `lamp;12,50;3`.
+    if fitting != [","] or _SEPARATING_COMMA.search(sample[0][1]):
+        candidates = fitting or candidates
 
     # A wrong delimiter cuts quoted names apart, or gives rows of other lengths than the header.
     whole = [delimiter for delimiter in candidates if '"' not in "".join(tables[delimiter][0].cells)]

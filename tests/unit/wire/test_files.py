@@ -98,6 +98,30 @@ def test_unclear_numbers_are_refused_before_the_first_message(cells):
         next(iter(FileReader(io.BytesIO(content.encode()), "a.csv", options)))
 
 
+def test_later_decimal_comma_stops_a_comma_table_before_its_unclear_number():
+    options = ReadOptions(schema=parse_schema("AVRO", json.dumps(PARCEL), {}))
+
+    with pytest.raises(BadInput, match="Line 3 has the number '12,50'"):
+        next(iter(FileReader(io.BytesIO(b'id,kg\n7,1.250\n7,"12,50"\n'), "a.csv", options)))
+
+
+def test_piped_comma_table_has_thousands_after_a_decimal_point():
+    options = {"schema": parse_schema("JSON", json.dumps(PARCEL), {}), "is_live": True}
+
+    messages = read(Pipe([b'id,kg\n7,1.250\n7,9.99\n7,"1,250"\n']), "a.csv", **options)
+
+    assert [json.loads(value)["kg"] for _, value in messages] == [1.25, 9.99, 1250]
+
+
+@pytest.mark.parametrize("schema_type", ["AVRO", "JSON"])
+def test_text_of_an_unknown_logical_type_keeps_its_spaces(schema_type):
+    definition = json.dumps({"type": "map", "values": {"type": "string", "logicalType": "varchar"}})
+
+    messages = read(io.BytesIO(b"a\n x \n"), "a.csv", schema=parse_schema(schema_type, definition, {}))
+
+    assert messages == [(None, '{"a":" x "}')]
+
+
 def test_pipe_needs_the_proof_of_its_decimal_mark_first():
     options = {"schema": parse_schema("JSON", json.dumps(PARCEL), {}), "is_live": True}
 
