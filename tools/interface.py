@@ -90,7 +90,7 @@ def list_members(owner: type[Any]) -> set[str]:
     """Return the names that a class and our base classes define, including those that a constructor sets."""
     names: set[str] = set()
     for base in list_own_bases(owner):
-        names.update(vars(base), inspect.get_annotations(base, format=Format.STRING))
+        names.update(vars(base), inspect.get_annotations(base))
         if inspect.isfunction(vars(base).get("__init__")):
             names.update(read_attributes(base))
     return names

@@ -77,10 +77,10 @@ def parser() -> argparse.ArgumentParser:
 
     group = arguments.add_argument_group("simulation parameters")
     for field in fields(ReplayConfig):
-        kind = int if field.type == "int" else float
+        kind = int if field.type is int else float
         name = f"--{field.name.replace('_', '-')}"
         text = field.metadata["help"]
-        if field.type == "bool":
+        if field.type is bool:
             group.add_argument(name, action="store_true", help=text)
         elif field.name == "start_seconds":
             group.add_argument(name, type=kind, metavar="N", help=f"{text}; default: the trace's start")

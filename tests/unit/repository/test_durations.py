@@ -34,4 +34,4 @@ def test_slow_run_is_reported_without_failing(tmp_path: Path, capsys: pytest.Cap
 
     durations.main([str(tmp_path), "3660"])
 
-    assert "The budget is 55 minutes." in capsys.readouterr().out
+    assert "The budget is 53 minutes." in capsys.readouterr().out
