@@ -112,9 +112,11 @@ class Application:
             if via == "rest":
                 self._admin().publish_messages(self.topic, [_as_json(job) for job in jobs])
             elif via == "rival":
-                self._producer(RIVAL).send_batch([_as_message(job, first_sequence=2**40) for job in jobs])
+                _send_or_give_up(
+                    self._producer(RIVAL), [_as_message(job, first_sequence=2**40) for job in jobs]
+                )
             else:
-                self._producer(APPLICATION).send_batch([_as_message(job) for job in jobs])
+                _send_or_give_up(self._producer(APPLICATION), [_as_message(job) for job in jobs])
         except QuotaExceeded:
             self.model.check_rejection()
             return False
@@ -318,6 +320,17 @@ class Application:
         if key not in self._clients:
             self._clients[key] = self._stack.enter_context(kind(self.site.url, **options))
         return self._clients[key]
+
+
+def _send_or_give_up(producer: Producer, messages: list[OutgoingMessage]) -> None:
+    """The application never resends what a quota has refused."""
+    try:
+        producer.send_batch(messages)
+    except QuotaExceeded:
+        with suppress(QuotaExceeded):
+            producer.flush()  # Another segment may not have answered yet.
+        producer.give_up(*producer.refused_sequences)
+        raise
 
 
 def job_number(value: bytes | str) -> int:
