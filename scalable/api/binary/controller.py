@@ -174,7 +174,7 @@ class Member(Lifetime):
             if previous.connection is not self.connection:
                 await previous.connection.probe()
             # Two clients with one name would take the session from each other for ever.
-            if previous._has_client and _by_name.get(self._registry_key) is previous:
+            if _by_name.get(self._registry_key) is previous and previous._has_client:
                 raise ConsumerBusy(subscription=self.command.subscription)
         _by_name[self._registry_key] = self
 

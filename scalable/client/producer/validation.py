@@ -128,8 +128,8 @@ def make_submitted(
         return (run,)
 
     entries = []
-    for position, message in enumerate(encoded):
-        entry = message if isinstance(message, Entry) else make_entry(limits, None, *message)
+    for position, prepared in enumerate(encoded):
+        entry = prepared if isinstance(prepared, Entry) else make_entry(limits, None, *prepared)
         entry.result_index = position
         entries.append(entry)
     return entries
