@@ -5,10 +5,10 @@ working renewal raises nothing.
 """
 
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from typing import Any, Literal
 
 from scalable.domain.diagnosis.problems import Finding, Resource
+from scalable.domain.units import format_time
 from scalable.domain.validity import Validity
 
 DAY_MS = 86_400_000
@@ -47,7 +47,3 @@ def describe_expiry(
         {"cause": cause, "expiresAtMs": validity.expires_at_ms, **details},
         subject=f"{credential_type}/{identifier}",
     )
-
-
-def format_time(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d at %H:%M} UTC"

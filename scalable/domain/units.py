@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from decimal import Decimal
 from fractions import Fraction
 
@@ -78,3 +79,7 @@ SIZE = Units(
 )
 COUNT = Units("100", {"": 1})
 PERCENT = Units("80%", {"%": 1}, aliases={"": 1})
+
+
+def format_time(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d at %H:%M} UTC"

@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from scalable.domain.access import EVERY_ROLE
+from scalable.domain.pause_requests import OverlapCode, PauseRequest, list_in_force
 
 MAX_ROLES = 32
 """The most pauses that a topic can have. Every append to it reads them."""
 MAX_REASON_LENGTH = 200
 
-WriteWarningCode = Literal["unknown_role", "dead_letters", "replication_waits", "local"]
+WriteWarningCode = Literal["unknown_role", "dead_letters", "replication_waits", "local", OverlapCode]
 
 
 class WritePause(NamedTuple):
@@ -24,6 +25,11 @@ class WritePause(NamedTuple):
     until_ms: int | None
     actor: str
     reason: str
+    covered: tuple[PauseRequest, ...] = ()
+
+    def list_requests(self, *, now_ms: int) -> list[PauseRequest]:
+        first = PauseRequest(self.actor, self.since_ms, self.until_ms, self.reason)
+        return list_in_force(first, self.covered, now_ms=now_ms)
 
     def applies_to(self, roles: Collection[str]) -> bool:
         return self.role == EVERY_ROLE or self.role in roles

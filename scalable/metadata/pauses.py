@@ -1,14 +1,15 @@
 """Queries for the pauses of subscriptions, and for the nodes that have applied them."""
 
 import uuid
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from django.db.models.functions import Coalesce
 
 from scalable.db import prepared
 from scalable.domain.names import TopicName
-from scalable.metadata.clock import ClockTimestamp, to_datetime
+from scalable.domain.pause_requests import PauseRequest, list_in_force
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.nodes import NODE_IS_ALIVE
 from scalable.models import Node, Subscription
 
@@ -59,12 +60,37 @@ class EndedPause(NamedTuple):
     topic: TopicName
 
 
-def write(subscription_id: int, *, until_ms: int | None, actor: str) -> None:
+def read_requests(subscription_id: int, *, now_ms: int) -> list[PauseRequest]:
+    """Return the requests of a subscription's pause, or none if it has no pause in force."""
+    rows = Subscription.objects.filter(pk=subscription_id)
+    row = rows.values_list("paused_by", "paused_at", "paused_until", "covered_pauses").first()
+    if row is None:
+        return []
+
+    actor, paused_at, paused_until, covered = row
+    if paused_at is None:
+        return []
+    first = PauseRequest(actor, milliseconds(paused_at), optional_milliseconds(paused_until))
+    return list_in_force(first, load_covered(covered), now_ms=now_ms)
+
+
+def load_covered(stored: Iterable[Mapping[str, Any]] | None) -> tuple[PauseRequest, ...]:
+    return tuple(PauseRequest(**fields) for fields in stored or ())
+
+
+def dump_covered(covered: Iterable[PauseRequest]) -> list[dict[str, Any]]:
+    return [request._asdict() for request in covered]
+
+
+def write(
+    subscription_id: int, *, until_ms: int | None, actor: str, covered: Sequence[PauseRequest] = ()
+) -> None:
     """Pause a locked subscription. If it is paused already, it keeps the start of that pause."""
     Subscription.objects.filter(pk=subscription_id).update(
         paused_at=Coalesce("paused_at", ClockTimestamp()),
         paused_until=None if until_ms is None else to_datetime(until_ms),
         paused_by=actor,
+        covered_pauses=dump_covered(covered),
         idle_since=None,
     )
 
@@ -72,7 +98,7 @@ def write(subscription_id: int, *, until_ms: int | None, actor: str) -> None:
 def clear(subscription_id: int) -> None:
     """Resume a locked subscription. Its time to expiry starts again."""
     Subscription.objects.filter(pk=subscription_id).update(
-        paused_at=None, paused_until=None, paused_by="", idle_since=None
+        paused_at=None, paused_until=None, paused_by="", covered_pauses=None, idle_since=None
     )
 
 

@@ -11,6 +11,7 @@ from scalable.domain.write_pauses import WritePause, WritePausePlan
 from scalable.metadata import dependents
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.dead_letters import IS_DEAD_LETTER_TOPIC
+from scalable.metadata.pauses import dump_covered, load_covered
 from scalable.models import ReplicationLink, ReplicationSource, Topic
 from scalable.models import WritePause as PauseRow
 
@@ -38,6 +39,7 @@ def write(incarnation: int, pauses: Collection[WritePause]) -> None:
             paused_until=None if pause.until_ms is None else to_datetime(pause.until_ms),
             paused_by=pause.actor,
             reason=pause.reason,
+            covered_pauses=dump_covered(pause.covered),
         )
         for pause in pauses
     ]
@@ -45,7 +47,7 @@ def write(incarnation: int, pauses: Collection[WritePause]) -> None:
         rows,
         update_conflicts=True,
         unique_fields=["topic", "role"],
-        update_fields=["paused_at", "paused_until", "paused_by", "reason"],
+        update_fields=["paused_at", "paused_until", "paused_by", "reason", "covered_pauses"],
     )
 
 
@@ -91,4 +93,5 @@ def _list_with_topics(rows: QuerySet[PauseRow]) -> list[tuple[Resource, WritePau
 
 def _to_pause(row: PauseRow) -> WritePause:
     until_ms = optional_milliseconds(row.paused_until)
-    return WritePause(row.role, milliseconds(row.paused_at), until_ms, row.paused_by, row.reason)
+    covered = load_covered(row.covered_pauses)
+    return WritePause(row.role, milliseconds(row.paused_at), until_ms, row.paused_by, row.reason, covered)

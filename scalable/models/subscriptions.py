@@ -63,6 +63,7 @@ class Subscription(models.Model):
     paused_at = models.DateTimeField(null=True)
     paused_until = models.DateTimeField(null=True)
     paused_by = models.TextField(db_default="", blank=True)
+    covered_pauses = models.JSONField(null=True)
     rate_limit = models.PositiveIntegerField(null=True)
     thresholds = models.JSONField(null=True)
     consumer_limits = models.JSONField(null=True)

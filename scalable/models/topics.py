@@ -136,6 +136,7 @@ class WritePause(models.Model):
     paused_until = models.DateTimeField(null=True)
     paused_by = models.TextField()
     reason = models.TextField(blank=True)
+    covered_pauses = models.JSONField(null=True)
 
     class Meta:
         constraints = [models.UniqueConstraint(fields=["topic", "role"], name="write_pause_unique")]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from django.conf import settings
 
 from scalable.domain.certificates import TlsStatus
-from scalable.domain.credential_expiry import format_time
+from scalable.domain.units import format_time
 from scalable.services.certificates import find_first_to_expire, parse_chain
 from scalable.wire.certificates import RenewingContext, TlsFiles
 from scalable.wire.transport import shared_context

@@ -14,6 +14,7 @@ from scalable.domain.access import (
 )
 from scalable.domain.errors import InvalidParameter, NamespaceProtected, WritesPaused
 from scalable.domain.names import TopicName
+from scalable.domain.pause_requests import PauseRequest, add_request
 from scalable.domain.write_pauses import MAX_ROLES, WritePause, WritePausePlan
 from scalable.metadata import topics, write_pauses
 from scalable.metadata.clock import database_now, milliseconds
@@ -30,6 +31,13 @@ def list_pauses(*, name: TopicName) -> list[WritePause]:
     return write_pauses.list_current(get_incarnation(name))
 
 
+def list_requests(*, name: TopicName, roles: Collection[str] | None) -> dict[str, list[PauseRequest]]:
+    """Return the requests of these roles' pauses, or of all pauses, by role. Raises TopicNotFound."""
+    now_ms = milliseconds(database_now())
+    selected = [pause for pause in list_pauses(name=name) if roles is None or pause.role in roles]
+    return {pause.role: pause.list_requests(now_ms=now_ms) for pause in selected}
+
+
 def plan_pause(*, name: TopicName, roles: Collection[str], until_ms: int | None) -> WritePausePlan:
     """Describe a pause that would begin now. Raises the errors of `pause`."""
     incarnation = get_incarnation(name)
@@ -39,11 +47,17 @@ def plan_pause(*, name: TopicName, roles: Collection[str], until_ms: int | None)
 
 @transaction.atomic
 def pause(
-    *, name: TopicName, roles: Collection[str], until_ms: int | None, reason: str | None, subject: Subject
+    *,
+    name: TopicName,
+    roles: Collection[str],
+    until_ms: int | None,
+    reason: str | None,
+    subject: Subject,
+    keep_longer: bool = True,
 ) -> None:
     """Pause the writes of some roles, or of `EVERY_ROLE`. After the commit, no append stores one.
 
-    A role that is paused already gets the new end, and keeps its reason unless there is a new one.
+    With `keep_longer`, a role keeps a pause that lasts at least as long, with its author and reason.
     Raises TopicNotFound, NamespaceProtected, InvalidName or InvalidParameter.
     """
     incarnation = topics.lock_name(name)
@@ -53,9 +67,17 @@ def pause(
     now_ms = milliseconds(database_now())
     pauses = []
     for role in sorted(set(roles)):
-        earlier = current.get(role) or WritePause(role, now_ms, None, "", "")
-        new_reason = earlier.reason if reason is None else reason
-        pauses.append(earlier._replace(until_ms=until_ms, actor=subject.role, reason=new_reason))
+        first, *covered = add_request(
+            current[role].list_requests(now_ms=now_ms) if role in current else [],
+            actor=subject.role,
+            until_ms=until_ms,
+            reason=reason,
+            keep_longer=keep_longer,
+            now_ms=now_ms,
+        )
+        pauses.append(
+            WritePause(role, first.since_ms, first.until_ms, first.actor, first.reason, tuple(covered))
+        )
 
     write_pauses.write(incarnation, pauses)
     replaced = [current[pause.role] for pause in pauses if pause.role in current]
@@ -121,4 +143,6 @@ def _end(name: TopicName, incarnation: int, pauses: Collection[WritePause], *, a
 
 
 def _describe(pauses: Collection[WritePause]) -> dict[str, object]:
-    return {pause.role: {"untilMs": pause.until_ms, "reason": pause.reason} for pause in pauses}
+    return {
+        pause.role: {"untilMs": pause.until_ms, "by": pause.actor, "reason": pause.reason} for pause in pauses
+    }

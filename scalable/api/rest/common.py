@@ -75,6 +75,10 @@ class CreateOnlyQuery(Query):
     create_only: bool = False
 
 
+class PreviewQuery(Query):
+    preview: bool = False
+
+
 class TimeRangeQuery(Query):
     """The time range lasts `windowSeconds` and ends at `toMs`, or else now."""
 

@@ -6,7 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.common import SUBSCRIPTION, TimeMs
+from scalable.api.rest.common import SUBSCRIPTION, PreviewQuery, TimeMs
 from scalable.api.rest.router import Router
 from scalable.api.rest.waiting import pause_and_confirm
 from scalable.domain import rate_limits
@@ -22,7 +22,8 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.pauses import Pause, find_warnings
+from scalable.domain.pause_requests import warn_of_pause, warn_of_resume
+from scalable.domain.subscriptions.pauses import Pause, WarningCode, find_warnings
 from scalable.services.pause_warnings import plan_pause, plan_rate_limit
 from scalable.services.subscriptions import pauses
 from scalable.services.subscriptions.rate_limits import set_limit
@@ -31,16 +32,17 @@ from scalable.wire import rest
 api = Router("Subscriptions")
 
 ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionForbidden)
+PAUSED = "The subscription is"
 
 
 class PauseQuery(Query):
     """Without `untilMs`, the pause lasts until the subscription is resumed.
 
-    With `keepLonger`, an existing pause keeps its end if that is later, or if it has none.
+    An existing pause that lasts at least as long stays, with its author. `keepLonger=false` replaces its end.
     """
 
     until_ms: TimeMs | None = None
-    keep_longer: bool = False
+    keep_longer: bool = True
     preview: bool = False
 
 
@@ -54,11 +56,19 @@ class PauseQuery(Query):
 def pause_subscription(
     topic: TopicName, subscription: str, query: PauseQuery, subject: Subject
 ) -> rest.PausePreview | None:
-    """Stop the delivery to all consumers of a subscription, or replace the end of its pause."""
+    """Stop the delivery to all consumers of a subscription, or extend its pause."""
     if query.preview:
         plan = plan_pause(name=topic, subscription=subscription, until_ms=query.until_ms, subject=subject)
+        overlaps = warn_of_pause(
+            pauses.list_requests(name=topic, subscription=subscription, subject=subject),
+            paused=PAUSED,
+            actor=subject.role,
+            until_ms=query.until_ms,
+            keep_longer=query.keep_longer,
+        )
+        warnings: list[tuple[WarningCode, str]] = [*overlaps, *find_warnings(plan)]
         return {
-            "warnings": [{"code": code, "message": message} for code, message in find_warnings(plan)],
+            "warnings": [{"code": code, "message": message} for code, message in warnings],
             "prefetchedMessages": plan.prefetched_messages,
         }
 
@@ -82,9 +92,17 @@ def pause_subscription(
     audit="subscription.resume",
     needs=Capability.PAUSE,
 )
-def resume_subscription(topic: TopicName, subscription: str, subject: Subject) -> None:
-    """Resume the delivery, if the subscription is paused."""
+def resume_subscription(
+    topic: TopicName, subscription: str, query: PreviewQuery, subject: Subject
+) -> rest.ResumePreview | None:
+    """Resume the delivery, whoever has paused the subscription."""
+    if query.preview:
+        requests = pauses.list_requests(name=topic, subscription=subscription, subject=subject)
+        warnings = warn_of_resume(requests, paused=PAUSED, actor=subject.role)
+        return {"warnings": [{"code": code, "message": message} for code, message in warnings]}
+
     pauses.resume(name=topic, subscription=subscription, subject=subject)
+    return None
 
 
 class RateLimitQuery(Query):

@@ -21,6 +21,7 @@ from scalable.api.rest.common import (
     TOPIC,
     CreateOnlyQuery,
     Identifier,
+    PreviewQuery,
     SegmentIdText,
     TimeMs,
     count_stored,
@@ -677,10 +678,6 @@ def undo_seek(
         "removedMessages": effects.removed,
         "skippedMessages": effects.result.skipped or 0,
     }
-
-
-class PreviewQuery(Query):
-    preview: bool = False
 
 
 class ClearBacklogBody(Body):

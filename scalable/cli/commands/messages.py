@@ -673,9 +673,9 @@ def discard(
         found = admin.discard_dead_letters(topic, reason=reason, before_ms=before, preview=True)
         # Keep the preview's end, so that no dead letter is discarded that the user was not asked about.
         count, before = found["discarded"], found["beforeMs"]
-    if preview:
-        invocation.output.done(f"Dead letters to discard: {count:,}", discarded=count)
-        return
+        if preview:
+            invocation.output.done(f"Dead letters to discard: {count:,}", **found)
+            return
     if count and not yes:
         click.confirm(f"Discard {count:,} dead letters of {topic}?", abort=True, err=True)
 

@@ -30,6 +30,7 @@ from scalable.cli.params import (
     topic_argument,
     yes_option,
 )
+from scalable.cli.pauses import describe_end, replace_pause_option, review_pause, review_resume, show_preview
 from scalable.client import Admin
 from scalable.domain.configuration.settings import NEW_SUBSCRIPTION, REPLICATED, ROLES
 from scalable.domain.errors import ChangeHarmful, ConsumerNotFound, OwnedByPulsar, SubscriptionNotFound
@@ -98,7 +99,7 @@ def list_subscriptions(invocation: Invocation, admin: Admin, topic: TopicName) -
 
 
 def describe_pause(subscription: str, paused: rest.Pause) -> str:
-    end = "without an end" if paused["untilMs"] is None else f"until {format_timestamp(paused['untilMs'])}"
+    end = describe_end(paused["untilMs"])
     return f"{subscription} was paused by {paused['by']} at {format_timestamp(paused['sinceMs'])}, {end}."
 
 
@@ -275,6 +276,7 @@ def create(
 @subscription_option
 @click.option("--for", "duration_seconds", type=DURATION, help="Resume after this long, such as 30min.")
 @click.option("--until", "until_ms", type=TIMESTAMP, help="Resume at this ISO 8601 time.")
+@replace_pause_option
 @preview_option
 @with_admin
 def pause(
@@ -284,40 +286,53 @@ def pause(
     subscription: str,
     duration_seconds: float | None,
     until_ms: int | None,
+    replace: bool,
     preview: bool,
 ) -> None:
     """Stop the delivery to a subscription's consumers.
 
     They stay connected, and finish the messages that they have started. A warning says how many more
-    Pulsar's clients may hold. Repeat the command to change the end.
+    Pulsar's clients may hold. An existing pause stays if it lasts at least as long.
     """
     if duration_seconds is not None:
         if until_ms is not None:
             raise click.UsageError("Pass either --for or --until.")
         until_ms = round((time.time() + duration_seconds) * 1000)
 
-    predicted = admin.pause_subscription(topic, subscription, until_ms=until_ms, preview=True)
-    warnings = predicted["warnings"] if predicted else []
+    send = partial(admin.pause_subscription, topic, subscription, until_ms=until_ms, keep_longer=not replace)
+    predicted = send(preview=True)
+    assert predicted is not None
     if preview:
-        invocation.output.rows(warnings, ("code", "message"), empty="No warnings.")
+        show_preview(invocation.output, predicted)
         return
 
-    admin.pause_subscription(topic, subscription, until_ms=until_ms)
-    end = "" if until_ms is None else f" until {format_timestamp(until_ms)}"
+    warnings = review_pause(predicted["warnings"])
+    send()
+
+    # A longer pause may have stayed, even one that began after the preview.
+    stored = admin.get_subscription(topic, subscription).get("pause")
+    end_ms = stored["untilMs"] if stored else until_ms
     invocation.output.done(
-        f"Paused {subscription}{end}", topic=str(topic), subscription=subscription, untilMs=until_ms
+        f"Paused {subscription} {describe_end(end_ms)}",
+        topic=str(topic),
+        subscription=subscription,
+        untilMs=end_ms,
     )
     for warning in warnings:
-        invocation.output.warn(warning["message"])
+        invocation.output.warn(warning)
 
 
 @subscriptions.command()
 @topic_argument
 @subscription_option
+@preview_option
 @with_admin
-def resume(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
-    """Resume the delivery to a paused subscription."""
-    admin.resume_subscription(topic, subscription)
+def resume(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, preview: bool) -> None:
+    """Resume the delivery to a paused subscription. A warning names the pauses of other people."""
+    send = partial(admin.resume_subscription, topic, subscription)
+    review_resume(invocation.output, send, preview=preview)
+
+    send()
     invocation.output.done(f"Resumed {subscription}", topic=str(topic), subscription=subscription)
 
 

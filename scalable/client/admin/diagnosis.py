@@ -116,7 +116,8 @@ class DiagnosisAdmin(RestClient):
     ) -> list[rest.Silence]:
         """Keep webhooks from reporting some problems. Return one silence for each resource.
 
-        The problems stay visible. A silence replaces an earlier one with the same resource and conditions.
+        The problems stay visible. A silence replaces only the caller's own shorter ones with the same
+        resource and conditions. If a longer one stays in effect, the new silence has a `warning`.
 
         Args:
             *resources: Up to 100 of `tenant`, `tenant/namespace` and `tenant/namespace/topic`, or `/` for

@@ -275,22 +275,22 @@ class SubscriptionAdmin(RestClient):
         subscription: str,
         *,
         until_ms: int | None = None,
-        keep_longer: bool = False,
+        keep_longer: bool = True,
         preview: bool = False,
     ) -> rest.PausePreview | None:
         """Stop the delivery to all consumers of a subscription, and wait until every node has done so.
 
         The consumers stay connected, and finish the messages that they have started. Pulsar's clients
         also process what they have prefetched.
-        If the subscription is paused already, this replaces the end of the pause.
+        An existing pause that lasts at least as long stays, with its author.
 
         Args:
             topic: The topic name.
             subscription: The subscription name.
             until_ms: The Unix time in milliseconds at which the delivery resumes by itself. The default is
                 to wait for `resume_subscription`.
-            keep_longer: Never shorten an existing pause.
-            preview: Return the warnings about the TTL, quotas and prefetched messages without pausing.
+            keep_longer: Pass `False` to replace the end of an existing pause, even with an earlier one.
+            preview: Only return the warnings about other pauses, the TTL, quotas and prefetched messages.
 
         Returns:
             The warnings if `preview` is set, otherwise `None`.
@@ -301,20 +301,25 @@ class SubscriptionAdmin(RestClient):
             PauseUnconfirmed: The pause is stored, but a node has not applied it yet. Repeat the call.
         """
         params: Json = {} if until_ms is None else {"untilMs": until_ms}
-        if keep_longer:
-            params["keepLonger"] = "true"
+        params["keepLonger"] = keep_longer
         if preview:
             params["preview"] = "true"
         response = self._call("POST", _path(topic, subscription, "pause"), params=params)
         return cast("rest.PausePreview", decode_body(response)) if preview else None
 
-    def resume_subscription(self, topic: TopicName | str, subscription: str) -> None:
-        """Resume the delivery, if the subscription is paused.
+    def resume_subscription(
+        self, topic: TopicName | str, subscription: str, *, preview: bool = False
+    ) -> rest.ResumePreview | None:
+        """Resume the delivery, whoever has paused the subscription.
+
+        With `preview`, return a warning for each other role whose pause would end instead.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        self._call("POST", _path(topic, subscription, "resume"))
+        params = {"preview": "true"} if preview else {}
+        response = self._call("POST", _path(topic, subscription, "resume"), params=params)
+        return cast("rest.ResumePreview", decode_body(response)) if preview else None
 
     def set_rate_limit(
         self, topic: TopicName | str, subscription: str, messages_per_second: int, *, preview: bool = False

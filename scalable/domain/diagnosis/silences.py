@@ -8,6 +8,7 @@ from scalable.domain.access import Scope
 from scalable.domain.diagnosis.problems import Problem, ProblemKind, Severity
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TOPIC_SCHEME, validate_part
+from scalable.domain.units import format_time
 
 MAX_SECONDS = 30 * 86_400
 MAX_NOTE_CHARACTERS = 500
@@ -70,6 +71,20 @@ class Silence:
     created_by: str | None
     created_at_ms: int
     ends_at_ms: int
+
+
+def warn_of_longer(silence: Silence, others: Iterable[Silence]) -> str | None:
+    """Name the longest of a resource's other silences with the same conditions, if it outlasts this one."""
+    alike = [other for other in others if other.matcher == silence.matcher]
+    longest = max(alike, key=lambda other: other.ends_at_ms, default=None)
+    if longest is None or longest.ends_at_ms <= silence.ends_at_ms:
+        return None
+
+    resource = format_resource(silence.scope) if silence.scope.tenant else "the cluster"
+    return (
+        f"A longer silence of {resource} stays until {format_time(longest.ends_at_ms)} ({longest.note})."
+        f" To shorten it, end silence {longest.silence_id}."
+    )
 
 
 class Silences:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from scalable.domain.pause_requests import OverlapCode
 from scalable.domain.quotas import Quota
 
 WarningCode = Literal[
@@ -14,6 +15,7 @@ WarningCode = Literal[
     "local",
     "prefetched",
     "falls_behind",
+    OverlapCode,
 ]
 
 

@@ -11,7 +11,14 @@ from django.db import transaction
 
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.diagnosis.problems import CLUSTER_ONLY_KINDS, Problem, ProblemKind
-from scalable.domain.diagnosis.silences import MAX_PER_RESOURCE, Matcher, Silence, Silences, format_resource
+from scalable.domain.diagnosis.silences import (
+    MAX_PER_RESOURCE,
+    Matcher,
+    Silence,
+    Silences,
+    format_resource,
+    warn_of_longer,
+)
 from scalable.domain.errors import InvalidParameter, SilenceNotFound, TooManySilences
 from scalable.domain.names import TOPIC_SCHEME, validate_part
 from scalable.metadata.clock import database_now, milliseconds
@@ -23,8 +30,11 @@ from scalable.services.access import authorization
 
 def create_silences(
     *, subject: Subject, scopes: Sequence[Scope], matcher: Matcher, seconds: float, note: str
-) -> list[Silence]:
-    """Create a silence in each scope, or none at all. Each replaces an earlier one with the same matcher.
+) -> list[tuple[Silence, str | None]]:
+    """Create a silence in each scope, or none at all. Return each with any warning about a longer one.
+
+    A silence replaces only the subject's own shorter ones with the same matcher. So whoever ends a new
+    silence again leaves those of colleagues in effect.
 
     Raises Forbidden, InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, TopicNotFound or
     TooManySilences.
@@ -37,10 +47,12 @@ def create_silences(
     with transaction.atomic():
         problem_metadata.lock()
         now_ms = milliseconds(database_now())
+        ends_at_ms = now_ms + round(seconds * 1000)
 
         created = []
         for scope, resource_id in resource_ids.items():
-            _make_room(scope, resource_id, matcher, now_ms)
+            existing = silence_metadata.list_of_resource(scope, resource_id, now_ms=now_ms)
+            _make_room(scope, existing, matcher, actor=subject.role, ends_at_ms=ends_at_ms)
             silence = silence_metadata.insert(
                 scope,
                 resource_id,
@@ -48,15 +60,15 @@ def create_silences(
                 note=note.strip(),
                 created_by=subject.role,
                 created_at_ms=now_ms,
-                ends_at_ms=now_ms + round(seconds * 1000),
+                ends_at_ms=ends_at_ms,
             )
-            created.append(silence)
+            created.append((silence, warn_of_longer(silence, existing)))
 
         _update_problems(matcher.kind, scopes, now_ms)
-        for silence in created:
+        for silence, _ in created:
             audit.record("silence.create", _target(silence.scope), after=_describe(silence))
 
-    return [_conceal_creator(silence, subject) for silence in created]
+    return [(_conceal_creator(silence, subject), warning) for silence, warning in created]
 
 
 def _validate(scopes: Sequence[Scope], matcher: Matcher, note: str) -> None:
@@ -76,14 +88,15 @@ def _validate(scopes: Sequence[Scope], matcher: Matcher, note: str) -> None:
             raise InvalidParameter(parameter="resources", value=resource, problem=problem)
 
 
-def _make_room(scope: Scope, resource_id: int | None, matcher: Matcher, now_ms: int) -> None:
-    existing = silence_metadata.list_of_resource(scope, resource_id, now_ms=now_ms)
-    for silence in existing:
-        if silence.matcher == matcher:
-            silence_metadata.delete(silence.silence_id)
-            return
+def _make_room(
+    scope: Scope, existing: Collection[Silence], matcher: Matcher, *, actor: str, ends_at_ms: int
+) -> None:
+    own = [silence for silence in existing if silence.matcher == matcher and silence.created_by == actor]
+    replaced = [silence for silence in own if silence.ends_at_ms <= ends_at_ms]
+    for silence in replaced:
+        silence_metadata.delete(silence.silence_id)
 
-    if len(existing) >= MAX_PER_RESOURCE:
+    if len(existing) - len(replaced) >= MAX_PER_RESOURCE:
         raise TooManySilences(resource=format_resource(scope), limit=MAX_PER_RESOURCE)
 
 

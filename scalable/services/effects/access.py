@@ -9,9 +9,9 @@ from time import monotonic
 from scalable.domain.access import EVERY_ROLE, Permission, Scope, Subject, implied
 from scalable.domain.configuration.changes import Change
 from scalable.domain.configuration.settings import GRANT, ROLES
-from scalable.domain.credential_expiry import format_time
 from scalable.domain.effects import Effect, unknown_effect
 from scalable.domain.names import TopicName
+from scalable.domain.units import format_time
 from scalable.metadata import stats, subscriptions
 from scalable.metadata.dependents import Use, Uses
 from scalable.services.dependents import ProposedGrants

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from scalable.domain.access import Subject
-from scalable.domain.credential_expiry import format_time
 from scalable.domain.effects import Effect, describe_count
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.undo import LastMove, Mark
+from scalable.domain.units import format_time
 from scalable.metadata import retention
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.services.effects.moves import PlannedMove

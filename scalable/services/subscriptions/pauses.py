@@ -11,6 +11,7 @@ from scalable import events
 from scalable.domain.access import SYSTEM_TENANT, Subject
 from scalable.domain.errors import InvalidParameter, SubscriptionNotFound, SubscriptionNotPausable
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.pause_requests import PauseRequest, add_request
 from scalable.domain.replication import reject_reserved
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.metadata import pauses, subscriptions
@@ -26,25 +27,30 @@ ENDED_PER_TRANSACTION = 100
 
 @transaction.atomic
 def pause(
-    *, name: TopicName, subscription: str, until_ms: int | None, subject: Subject, keep_longer: bool = False
+    *, name: TopicName, subscription: str, until_ms: int | None, subject: Subject, keep_longer: bool = True
 ) -> int:
-    """Pause a subscription, or replace the end of its pause. Return the version for `is_confirmed`.
+    """Pause a subscription, or extend its pause. Return the version for `is_confirmed`.
 
-    With `keep_longer`, an existing pause is never shortened. Raises the errors of `check_pause`.
+    Without `keep_longer`, the new end also replaces a later one. Raises the errors of `check_pause`.
     """
     locked = subscriptions.lock(find(name, subscription).subscription_id)
     _check(name, locked, until_ms, subject)
 
-    if keep_longer and locked.pause and until_ms is not None:
-        present_end_ms = locked.pause.until_ms
-        until_ms = None if present_end_ms is None else max(present_end_ms, until_ms)
+    now_ms = milliseconds(database_now())
+    first, *covered = add_request(
+        pauses.read_requests(locked.subscription_id, now_ms=now_ms),
+        actor=subject.role,
+        until_ms=until_ms,
+        keep_longer=keep_longer,
+        now_ms=now_ms,
+    )
 
-    pauses.write(locked.subscription_id, until_ms=until_ms, actor=subject.role)
+    pauses.write(locked.subscription_id, until_ms=first.until_ms, actor=first.actor, covered=covered)
     audit.record(
         "subscription.pause",
         f"{name}/subscriptions/{subscription}",
-        before={"untilMs": locked.pause.until_ms} if locked.pause else None,
-        after={"untilMs": until_ms},
+        before={"untilMs": locked.pause.until_ms, "by": locked.pause.actor} if locked.pause else None,
+        after={"untilMs": first.until_ms, "by": first.actor, "requestedUntilMs": until_ms},
     )
     _announce(locked)
     return pauses.increment_version()
@@ -61,6 +67,13 @@ def check_pause(
     record = find(name, subscription)
     _check(name, record, until_ms, subject)
     return record
+
+
+def list_requests(*, name: TopicName, subscription: str, subject: Subject) -> list[PauseRequest]:
+    """Return the requests that a resume would end. Raises the errors of `resume`."""
+    record = find(name, subscription)
+    roles.require(subject, name, record)
+    return pauses.read_requests(record.subscription_id, now_ms=milliseconds(database_now()))
 
 
 def is_confirmed(version: int) -> bool:

@@ -80,7 +80,8 @@ class Silence(TypedDict):
     """Keeps webhooks from reporting the matching problems of `resource`, and of everything in it.
 
     `resource` is a tenant, namespace or topic, or `/` for the cluster's own problems. A null `subscription`,
-    `cause` or `severity` matches all. Only superusers get `createdBy`.
+    `cause` or `severity` matches all. Only superusers get `createdBy`. A new silence has a `warning` if a
+    longer one with the same conditions stays in effect.
     """
 
     id: int
@@ -93,6 +94,7 @@ class Silence(TypedDict):
     createdBy: str | None
     createdAtMs: int
     endsAtMs: int
+    warning: NotRequired[str]
 
 
 class SilenceList(TypedDict):

@@ -24,7 +24,7 @@ SessionName = Literal["CONNECTED", "GRACE", "UNKNOWN"]
 class Pause(TypedDict):
     """While it lasts, no consumer gets messages. Without `untilMs`, it lasts until someone resumes it.
 
-    `by` is the role that last requested it.
+    `by` is the role that chose its end.
     """
 
     sinceMs: int
@@ -48,6 +48,12 @@ class PausePreview(TypedDict):
 
     warnings: list[PauseWarning]
     prefetchedMessages: int | None
+
+
+class ResumePreview(TypedDict):
+    """Names the pauses of other roles that a resume would end."""
+
+    warnings: list[PauseWarning]
 
 
 class RateLimitPreview(TypedDict):

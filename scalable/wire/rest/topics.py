@@ -255,7 +255,7 @@ class OperationPage(Page):
 class WritePause(TypedDict):
     """While it lasts, no node stores a message of `role`, which is `*` for everybody.
 
-    Without `untilMs`, it lasts until someone resumes the writes. `by` is the role that last requested it.
+    Without `untilMs`, it lasts until someone resumes the writes. `by` is the role that chose its end.
     """
 
     role: str

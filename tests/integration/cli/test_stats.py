@@ -2,6 +2,9 @@
 
 import pytest
 
+from scalable.domain.access import Subject
+from scalable.domain.names import TopicName
+from scalable.services import write_pauses
 from scalable.services.stats.collector import collect_stats
 from tests.support.cli import Command
 
@@ -38,6 +41,13 @@ def test_pause_warns_and_is_listed_until_it_is_resumed(transactional_db: None, c
     assert "TTL deletes unread messages" in command("subscriptions", "pause", *billing).err
     assert "without an end" in command("stats", "subscriptions").err
 
+    short = "-o", "json", "subscriptions", "pause", *billing, "--for", "5min"
+    assert set(command(*short, "--preview").body) == {"warnings", "prefetchedMessages"}
+    assert command(*short).body["untilMs"] is None
+    assert command(*short, "--replace").body["untilMs"]
+    assert command("-o", "json", "subscriptions", "resume", *billing, "--preview").body == {"warnings": []}
+    assert "paused" in command("subscriptions", "list", TOPIC).err
+
     command("subscriptions", "resume", *billing)
     assert "paused" not in command("subscriptions", "list", TOPIC).err
 
@@ -52,6 +62,23 @@ def test_writes_are_paused_listed_and_resumed(transactional_db: None, command: C
     assert "Writes are still paused" in command("writes", "resume", TOPIC, "--role", "importer").err
     command("writes", "resume", TOPIC)
     assert "Runaway" not in command("writes", "status", TOPIC).out
+
+
+def test_pause_of_a_colleague_is_kept_and_named(transactional_db: None, command: Command) -> None:
+    command("topics", "create", TOPIC)
+    name = TopicName.resolve(TOPIC)
+    write_pauses.pause(name=name, roles=["*"], until_ms=None, reason="Corrupt", subject=Subject("ann"))
+    short = "-o", "json", "writes", "pause", TOPIC, "--for", "5min"
+
+    assert set(command(*short, "--preview").body) == {"warnings", "writers"}
+    kept = command(*short)
+    assert kept.body["untilMs"] is None
+    assert "That pause stays" in kept.err
+
+    assert "ends_pause" in command("writes", "resume", TOPIC, "--preview").out
+    assert "This shortens that pause" in command(*short, "--replace").err
+    assert "paused by ann" in command("writes", "resume", TOPIC).err
+    assert write_pauses.list_pauses(name=name) == []
 
 
 def test_rate_limit_is_listed_until_it_is_removed(transactional_db: None, command: Command) -> None:

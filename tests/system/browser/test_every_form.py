@@ -393,7 +393,7 @@ async def test_subscriptions(trials):
             (BILLING, '"untilMs":null'),
             bad=[({"end": "time", "untilMs": "2020-01-01T00:00"}, "future")],
             again=Attempt(values={"end": "resume"}, opens=["Change end…"]),
-            late=Attempt(CHANGED, {"end": "15"}),
+            late=Attempt("existing pause stays", {"end": "15"}),
         ),
         Form(
             BILLING_PAGE,
@@ -926,8 +926,7 @@ async def test_pauses_of_writes_and_rate_limits(trials):
             {"roles": "importer ", "end": "240", "reason": "Bad prices"},
             (pauses, '(?=.*"importer")(?=.*"Bad prices")'),
             bad=[({"roles": LONG}, "is not a valid name"), past],
-            again=EXISTS,
-            late=Attempt("already", {"end": "15", "reason": "Late"}),
+            late=Attempt("existing pause stays", {"end": "15", "reason": "Late"}),
         ),
         Form(
             page,

@@ -250,6 +250,9 @@ async def test_application_is_paused_reset_and_resumed_in_production_only(consol
     await expect(page.locator("#written")).to_contain_text("refunds")
 
     await page.get_by_role("button", name="Resume…").click()
+    await expect(dialog).to_contain_text("is paused by admin without an end")
+    await dialog.get_by_label("Type 2 subscriptions to confirm").fill("2 subscriptions")
+    await console.screenshot("resume-colleagues-pause")
     await confirm()
     assert read_states() == [(3, False), (0, False), (3, False)]
     await page.get_by_role("button", name="2 of 2 done").click()

@@ -28,7 +28,16 @@ async def test_writes_of_a_role_are_paused_and_resumed(console: Console) -> None
     await expect(notice).to_contain_text("Reason: <b>Bad prices</b>")
     await console.screenshot("writes-paused")
 
+    console.call("POST", f"{ORDERS}/pauseWrites", {"roles": ["importer"], "reason": "Repair"})
+    await notice.get_by_role("button", name="Set an end…").click()
+    await dialog.get_by_label("End the pause").select_option("15")
+    await expect(dialog).to_contain_text("paused by admin without an end (Repair). This shortens that pause.")
+    await console.screenshot("change-pause-dialog")
+    await dialog.get_by_role("button", name="Cancel").click()
+
     await notice.get_by_role("button", name="Resume writes…").click()
+    await expect(dialog).to_contain_text("paused by admin without an end (Repair). Resuming ends that pause.")
+    await console.screenshot("resume-writes-dialog")
     await dialog.locator("[type=submit]").click()
     await expect(notice).to_be_empty()
     assert console.call("GET", f"{ORDERS}/writePauses") == {"pauses": []}

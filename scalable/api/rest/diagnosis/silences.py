@@ -59,7 +59,7 @@ class SilencesBody(Body):
     """Each of `resources` is a tenant, namespace or topic, and needs the admin permission.
 
     The resource `/` has the cluster's own problems, and needs a superuser. A null `subscription`, `cause` or
-    `severity` matches all. A silence replaces an earlier one with the same resource and the same conditions.
+    `severity` matches all. A silence replaces only the caller's own shorter ones with the same conditions.
     """
 
     resources: Annotated[list[FilterText], Meta(min_length=1, max_length=MAX_RESOURCES_PER_REQUEST)]
@@ -86,7 +86,14 @@ def create_silences(body: SilencesBody, subject: Subject) -> rest.SilenceList:
         seconds=body.seconds,
         note=body.note,
     )
-    return {"silences": [_serialize_silence(silence) for silence in created]}
+
+    bodies = []
+    for silence, warning in created:
+        serialized = _serialize_silence(silence)
+        if warning:
+            serialized["warning"] = warning
+        bodies.append(serialized)
+    return {"silences": bodies}
 
 
 @api.delete(

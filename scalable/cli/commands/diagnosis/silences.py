@@ -55,6 +55,9 @@ def create(
         severity=severity,
     )
     _show(invocation, created)
+    for silence in created:
+        if "warning" in silence:
+            invocation.output.warn(silence["warning"])
 
 
 @silences.command("list")

@@ -70,7 +70,7 @@ def test_pausing_again_changes_only_the_end_and_resuming_is_idempotent(rest: Res
     assert (first["untilMs"], first["by"]) == (None, "admin")
 
     until_ms = in_an_hour()
-    post(rest, f"{BILLING}/pause?untilMs={until_ms}")
+    post(rest, f"{BILLING}/pause?untilMs={until_ms}&keepLonger=false")
     assert rest.json(f"{ORDERS}/subscriptions")["subscriptions"][0]["pause"] == {**first, "untilMs": until_ms}
     assert rest.error("POST", f"{BILLING}/pause?untilMs=1000") == (400, "invalid_parameter")
 
@@ -80,17 +80,60 @@ def test_pausing_again_changes_only_the_end_and_resuming_is_idempotent(rest: Res
     assert [action for action, _ in list_audited()] == [*["subscription.pause"] * 2, "subscription.resume"]
 
 
-def test_keep_longer_extends_a_pause_but_never_shortens_it(rest: Rest) -> None:
+def test_second_pause_extends_the_first_but_never_shortens_it(rest: Rest) -> None:
     def pause_until(until_ms: int) -> object:
-        post(rest, f"{BILLING}/pause?keepLonger=true&untilMs={until_ms}")
+        post(rest, f"{BILLING}/pause?untilMs={until_ms}")
         return rest.json(BILLING)["pause"]["untilMs"]
 
     end_ms = in_an_hour()
     assert pause_until(end_ms) == pause_until(end_ms - 1_000) == end_ms
     assert pause_until(end_ms + 1_000) == end_ms + 1_000
 
-    post(rest, f"{BILLING}/pause?keepLonger=true")
+    post(rest, f"{BILLING}/pause")
     assert pause_until(end_ms) is None
+
+
+def warn(client: Rest, action: str) -> list[str]:
+    warnings = client.call("POST", f"{BILLING}/{action}").json()["warnings"]
+    return [warning["message"] for warning in warnings]
+
+
+@pytest.fixture
+def ann(rest: Rest, billing: None) -> Rest:
+    post(rest, f"{ORDERS}/permissions/ann", ["admin"])
+    return Rest("ann")
+
+
+def test_colleague_neither_shortens_nor_takes_over_a_pause(rest: Rest, ann: Rest) -> None:
+    post(rest, f"{BILLING}/pause")
+    first, short = rest.json(BILLING)["pause"], f"pause?untilMs={in_an_hour()}"
+    assert warn(ann, f"{short}&preview=true") == [
+        "The subscription is already paused by admin without an end. That pause stays."
+    ]
+    assert "This shortens that pause" in warn(ann, f"{short}&keepLonger=false&preview=true")[0]
+
+    for action in (short, short, "pause", "pause?keepLonger=false"):
+        post(ann, f"{BILLING}/{action}")
+        assert rest.json(BILLING)["pause"] == first
+
+    post(ann, f"{BILLING}/{short}&keepLonger=false")
+    assert rest.json(BILLING)["pause"]["by"] == "ann"
+
+
+def test_preview_of_a_resume_names_a_pause_that_a_longer_one_covers(rest: Rest, ann: Rest) -> None:
+    post(rest, f"{BILLING}/pause?untilMs=4102444800000")
+    assert warn(rest, "resume?preview=true") == []
+
+    post(ann, f"{BILLING}/pause")
+    assert warn(ann, "resume?preview=true") == [
+        "The subscription is paused by admin until 2100-01-01 at 00:00 UTC. Resuming ends that pause."
+    ]
+    assert "paused by ann without an end" in warn(rest, "resume?preview=true")[0]
+
+    # A node of the last release begins a new pause, and leaves the covered one stored.
+    Subscription.objects.update(paused_at=F("paused_at") + timedelta(seconds=1))
+    assert warn(ann, "resume?preview=true") == []
+    assert rest.json(BILLING)["pause"]["by"] == "ann"
 
 
 def test_pause_that_has_reached_its_end_is_removed_and_audited(rest: Rest) -> None:
@@ -189,7 +232,7 @@ def test_paused_subscription_does_not_lag_until_it_is_forgotten(rest: Rest) -> N
     assert measure(rest)["problem"]["id"] == problem["id"]
     assert Problem.objects.get(kind="lag").details == {"cause": "paused"}
 
-    post(rest, f"{BILLING}/pause?untilMs={in_an_hour()}")
+    post(rest, f"{BILLING}/pause?untilMs={in_an_hour()}&keepLonger=false")
     assert measure(rest)["problem"] is None
 
 

@@ -149,6 +149,24 @@ def test_silence_needs_admin_on_all_that_it_covers(rest: Rest, runs: Runs) -> No
     assert otto.call("DELETE", f"{SILENCES}/{own}").status_code == 204
 
 
+def test_second_silence_leaves_that_of_a_colleague(rest: Rest, runs: Runs) -> None:
+    otto = Rest("otto")
+    silence(rest, ORDERS, seconds=86_400, note="Retired")
+
+    [short] = otto.call("POST", SILENCES, {**BODY, "resources": [ORDERS], "note": "Looking"}).json()[
+        "silences"
+    ]
+    assert "(Retired)" in short["warning"]
+    assert list_notes(rest) == ["Looking", "Retired"]
+
+    longer = silence(otto, ORDERS, seconds=MAX_SECONDS, note="Longer")
+    assert list_notes(rest) == ["Longer", "Retired"]
+
+    otto.call("DELETE", f"{SILENCES}/{longer}")
+    silence(rest, ORDERS, note="Short")
+    assert list_notes(rest) == ["Short", "Retired"]
+
+
 def test_silence_ends_with_its_topic_namespace_or_tenant(rest: Rest, runs: Runs) -> None:
     silence(rest, ORDERS, SHOP, "acme")
     rest.call("DELETE", f"/admin/v2/namespaces/{SHOP}?force=true")

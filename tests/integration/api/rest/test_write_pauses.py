@@ -84,7 +84,7 @@ def test_each_role_has_its_own_pause(rest: Rest) -> None:
 
     [before] = rest.json(f"{ORDERS}/writePauses")["pauses"]
     until_ms = milliseconds(database_now()) + 60_000
-    pause(rest, roles=["importer"], untilMs=until_ms)
+    post(rest, f"{ORDERS}/pauseWrites?keepLonger=false", {"roles": ["importer"], "untilMs": until_ms})
     assert rest.json(f"{ORDERS}/writePauses")["pauses"] == [{**before, "untilMs": until_ms}]
 
     assert rest.error("POST", f"{ORDERS}/resumeWrites", {"roles": ["imported"]}) == (400, "invalid_parameter")
@@ -92,6 +92,44 @@ def test_each_role_has_its_own_pause(rest: Rest) -> None:
         post(rest, f"{ORDERS}/resumeWrites", {"roles": ["importer"]})
     assert can_write("importer")
     assert AuditEvent.objects.filter(action="topic.resume_writes", outcome="done").count() == 2
+
+
+def test_longer_pause_stays_with_its_author_and_reason(rest: Rest) -> None:
+    def read() -> tuple[object, ...]:
+        [stored] = rest.json(f"{ORDERS}/writePauses")["pauses"]
+        return stored["untilMs"], stored["by"], stored["reason"]
+
+    def warn(client: Rest, action: str, **body: object) -> list[str]:
+        warnings = post(client, f"{ORDERS}/{action}?preview=true", body)["warnings"]
+        return [warning["message"] for warning in warnings]
+
+    post(rest, f"{ORDERS}/permissions/ann", ["admin"])
+    ann, end_ms = Rest("ann"), 4_102_444_800_000
+    pause(rest, untilMs=end_ms, reason="Corrupt data")
+    by_admin = "paused by admin until 2100-01-01 at 00:00 UTC (Corrupt data)"
+
+    assert warn(ann, "pauseWrites", untilMs=end_ms - 1) == [
+        f"Writes are already {by_admin}. That pause stays."
+    ]
+    for client in (rest, ann):
+        pause(client, untilMs=end_ms - 1, reason="Deployment")
+        assert read() == (end_ms, "admin", "Corrupt data")
+    assert "(Deployment)" in warn(rest, "resumeWrites")[0]
+
+    pause(ann)
+    assert read() == (None, "ann", "Deployment")
+    assert warn(ann, "resumeWrites") == [f"Writes are {by_admin}. Resuming ends that pause."]
+    assert not can_write("shop")
+
+
+def test_simultaneous_pauses_keep_the_longer(transactional_db: None, rest: Rest) -> None:
+    def begin(actor: str, until_ms: int | None) -> None:
+        write_pauses.pause(name=NAME, roles=["*"], until_ms=until_ms, reason=None, subject=Subject(actor))
+
+    race(lambda: begin("ops", None), lambda: begin("ann", 4_102_444_800_000))
+
+    [stored] = write_pauses.list_pauses(name=NAME)
+    assert (stored.actor, stored.until_ms) == ("ops", None)
 
 
 def test_upload_of_a_paused_role_can_be_repeated_afterwards(rest: Rest) -> None:
@@ -204,5 +242,5 @@ def test_pause_is_a_problem_only_if_it_is_forgotten(rest: Rest) -> None:
     WritePause.objects.update(paused_at=F("paused_at") - timedelta(days=1))
     assert diagnose() == ["Writes have been paused for more than a day, without an end."]
 
-    pause(rest, untilMs=milliseconds(database_now()) + 60_000)
+    post(rest, f"{ORDERS}/pauseWrites?keepLonger=false", {"untilMs": milliseconds(database_now()) + 60_000})
     assert diagnose() == []

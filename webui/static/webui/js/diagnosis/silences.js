@@ -1,7 +1,19 @@
 /** Create, list and end the silences that keep webhooks from reporting problems. */
 
 import { INSTALLATION } from "../admin/scopes.js";
-import { actionDialog, api, button, can, config, format, h, poll, render, timestamp } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  can,
+  config,
+  format,
+  h,
+  poll,
+  render,
+  timestamp,
+  toast,
+} from "../kit/index.js";
 
 const MAX_RESOURCES = 100;
 const MAX_NAMED = 3;
@@ -133,8 +145,17 @@ function openSilence(problems, resources, deniedCount) {
       ...Object.entries(matcher).flatMap(([name, value]) => (value ? [`--${name}`, value] : [])),
       ...["--for", `${values.seconds / 3600}h`, "--note", values.note],
     ],
-    successMessage: "Silenced.",
+    onSuccess: reportSilences,
   });
+}
+
+/** @param {Api.SilenceList} created */
+function reportSilences({ silences }) {
+  const [first, ...others] = silences.map(({ warning }) => warning).filter(Boolean);
+  if (!first) return toast("Silenced.");
+
+  const more = others.length > 0 ? ` The same applies to ${format.count(others.length, "other")}.` : "";
+  toast(`Silenced. ${first}${more}`, "warning");
 }
 
 /**
@@ -154,6 +175,10 @@ function describeResources(silences) {
   return nameSome(names);
 }
 
+/** @param {Api.Silence} silence */
+const describeNote = ({ note, createdBy }) =>
+  h("p", {}, note, createdBy && h("span", { class: "muted" }, ` – ${createdBy}`));
+
 /** @param {Api.Silence[]} silences Those that were created together, and that the user may end. */
 function openEnd(silences) {
   const [first] = silences;
@@ -172,7 +197,11 @@ function openEnd(silences) {
 
   actionDialog({
     title: "End silence",
-    description: `${describeMatcher(first)} in ${describeResources(silences)}. Webhooks will report the problems that are still open.`,
+    description: [
+      h("b", {}, `${describeMatcher(first)} in ${describeResources(silences)}`),
+      describeNote(first),
+      h("p", {}, "Webhooks will report the open problems that no other silence covers."),
+    ],
     request: () => request(first),
     send,
     cli: () => ["silences", "end", first.id],
@@ -192,7 +221,7 @@ function silenceRow(silences) {
       { class: "grow" },
       h("b", {}, describeMatcher(first)),
       h("span", { class: "muted small" }, " · ends ", timestamp(first.endsAtMs)),
-      h("p", {}, first.note, first.createdBy && h("span", { class: "muted" }, ` – ${first.createdBy}`)),
+      describeNote(first),
       h("p", { class: "muted small", translate: "no" }, describeResources(silences)),
     ),
     button("End…", { ...requirement((allowed[0] ?? first).resource), onclick: () => openEnd(allowed) }),

@@ -1,8 +1,9 @@
 /** Pause and resume subscriptions: the dialogs for one, the actions for several, and the state of a pause. */
 
 import { conflictError } from "../admin/change_list.js";
-import { actionDialog, api, banner, button, format, h } from "../kit/index.js";
+import { actionDialog, api, banner, button, config, format, h, toast } from "../kit/index.js";
 import { describePause, isInternal, jobLabel } from "../stats/subscriptions.js";
+import { showResumePreview, toneOf, warningBanners } from "./pause_warnings.js";
 
 const MINUTE_MS = 60_000;
 const PAUSE_EFFECT = "Consumers stay connected, and finish the messages that they have started.";
@@ -22,7 +23,19 @@ const WARNINGS = {
   not_retained: ["messages are not retained", "Retention could delete unread messages"],
   local: ["peers continue", "Consumers on peers would continue"],
   prefetched: ["prefetched messages continue", "Some consumers would process their prefetched messages"],
+  longer_pause: ["its pause stays", "An existing pause lasts at least as long, and stays"],
 };
+
+/**
+ * Report the outcome of a new pause. A longer one may have stayed, even one that began after the preview.
+ * @param {(Api.Pause|Api.WritePause)[]} stored @param {?number} untilMs The end that was requested.
+ * @param {string} successMessage
+ */
+export function reportPause(stored, untilMs, successMessage) {
+  const kept = stored.find((pause) => pause.untilMs !== untilMs || pause.by !== config.identity.role);
+  if (kept) toast(`An existing pause stays. ${describePause(kept)}`, "warning");
+  else toast(successMessage);
+}
 
 /**
  * Return the fields of one dialog. `pauseEnd` reads their values.
@@ -77,9 +90,13 @@ const resumeRequest = ({ topic, name }) => ({
   path: api.subscriptionPath(topic, name, "resume"),
 });
 
+/** @param {Api.SubscriptionSummary} subscription @returns {Promise<Api.ResumePreview>} */
+const previewResume = (subscription) =>
+  api.send({ ...resumeRequest(subscription), query: { preview: true } });
+
 /** @param {Api.SubscriptionSummary} subscription @returns {Promise<Api.PausePreview>} */
-const previewPause = (subscription, values) =>
-  api.send(pauseRequest(subscription, values, { preview: true }));
+const previewPause = (subscription, values, keepLonger = true) =>
+  api.send(pauseRequest(subscription, values, { keepLonger, preview: true }));
 
 /** Say what keeps a subscription from being paused, if anything. @param {Api.SubscriptionSummary} row */
 const findObstacle = ({ name, job, consumerCount }) =>
@@ -94,7 +111,7 @@ function describeEnd(pause) {
 }
 
 /**
- * A request replaces any pause, so it could shorten a colleague's, or bring back one that has ended.
+ * A change of the end replaces any pause, so it could shorten a colleague's, or bring back one that has ended.
  * Throws ApiError unless the `latest` pause is the one that was shown, or the one that `values` ask for.
  * @param {?{untilMs: ?number}|undefined} shown @param {?{untilMs: ?number}|undefined} latest @param {any} values
  */
@@ -107,19 +124,27 @@ export function requireSamePause(shown, latest, values) {
 /** @param {Api.SubscriptionSummary} subscription */
 function openPause(subscription) {
   const { topic, name, pause } = subscription;
+  const keepLonger = !pause;
 
   async function preview(values) {
-    const { warnings } = await previewPause(subscription, values);
+    const { warnings } = await previewPause(subscription, values, keepLonger);
     if (warnings.length === 0) return h("p", {}, "No TTL or quota is reached at the current rate.");
-    return warnings.map(({ code, message }) =>
-      banner({ tone: code === "local" ? "accent" : "warning", text: message }),
-    );
+    return warningBanners(warnings);
   }
 
-  async function send(values) {
-    const { pause: latest } = await api.get(api.subscriptionPath(topic, name));
-    requireSamePause(pause, latest, values);
-    return api.send(pauseRequest(subscription, values));
+  const readPause = async () => (await api.get(api.subscriptionPath(topic, name))).pause;
+
+  async function saveEnd(values) {
+    requireSamePause(pause, await readPause(), values);
+    await api.send(pauseRequest(subscription, values, { keepLonger }));
+    toast(`Saved the pause of ${name}.`);
+  }
+
+  async function begin(values) {
+    const untilMs = pauseEnd(values);
+    await api.send(pauseRequest(subscription, values, { keepLonger, untilMs }));
+    const stored = await readPause();
+    reportPause(stored ? [stored] : [], untilMs, `Paused ${name}.`);
   }
 
   actionDialog({
@@ -128,11 +153,18 @@ function openPause(subscription) {
     permission: "consume",
     description: !pause && `Subscription ${name} will receive no more messages. ${PAUSE_EFFECT}`,
     fields: pauseFields(pause?.untilMs),
-    request: (values) => pauseRequest(subscription, values),
-    send,
+    request: (values) => pauseRequest(subscription, values, { keepLonger }),
+    send: pause ? saveEnd : begin,
     preview,
-    cli: (values) => ["subscriptions", "pause", topic, "--subscription", name, ...pauseOptions(values)],
-    successMessage: pause ? `Saved the pause of ${name}.` : `Paused ${name}.`,
+    cli: (values) => [
+      "subscriptions",
+      "pause",
+      topic,
+      "--subscription",
+      name,
+      ...pauseOptions(values),
+      ...(pause ? ["--replace"] : []),
+    ],
   });
 }
 
@@ -146,6 +178,7 @@ function openResume(subscription) {
     permission: "consume",
     description: `Subscription ${name} will receive messages again${backlog}.`,
     request: () => resumeRequest(subscription),
+    preview: async () => showResumePreview(await previewResume(subscription)),
     cli: () => ["subscriptions", "resume", topic, "--subscription", name],
     successMessage: `Resumed ${name}.`,
   });
@@ -192,19 +225,18 @@ export function pauseBanner(subscription) {
 
 /** @param {Api.SubscriptionSummary} subscription */
 async function previewRow(subscription, values) {
-  const { pause } = subscription;
-  const presentEnd = pause?.untilMs ? format.dateTime(pause.untilMs) : "it is resumed";
-  if (pause && (pause.untilMs ?? Infinity) >= (pauseEnd(values) ?? Infinity))
-    return { note: `stays paused until ${presentEnd}`, codes: [] };
-
   const { warnings, prefetchedMessages } = await previewPause(subscription, values);
+  const kept = warnings.find(({ code }) => code === "longer_pause");
+  if (kept) return { note: kept.message, codes: [kept.code] };
+
   const codes = [...new Set(warnings.map((warning) => warning.code))];
   const notes = codes.map((code) =>
     code === "prefetched" && prefetchedMessages
       ? `consumers hold up to ${format.count(prefetchedMessages, "message")}`
       : WARNINGS[code][0],
   );
-  if (pause) notes.unshift(`extends its pause beyond ${presentEnd}`);
+  const presentEndMs = subscription.pause?.untilMs;
+  if (presentEndMs) notes.unshift(`extends its pause beyond ${format.dateTime(presentEndMs)}`);
   return { note: notes.join(" · "), codes };
 }
 
@@ -218,7 +250,7 @@ async function summarizePauses(subscriptions, _values, previews) {
     byCode.size === 0 && h("p", {}, "No TTL or quota is reached at the current rates."),
     [...byCode].map(([code, rows]) =>
       banner({
-        tone: code === "local" ? "accent" : "warning",
+        tone: toneOf(code),
         text: `${WARNINGS[code][1]} on ${format.count(rows.length, "topic")}.`,
       }),
     ),
@@ -243,6 +275,21 @@ export const pauseAction = {
   preview: summarizePauses,
 };
 
+/** @param {Api.SubscriptionSummary} subscription */
+async function previewResumeRow(subscription) {
+  const { warnings } = await previewResume(subscription);
+  return { note: warnings.map(({ message }) => message).join(" "), endsOthers: warnings.length > 0 };
+}
+
+async function summarizeResumes(_subscriptions, _values, previews) {
+  const count = [...previews.values()].filter((preview) => preview.endsOthers).length;
+  if (count === 0) return null;
+  return banner({
+    tone: "warning",
+    text: `This ends someone else's pause on ${format.count(count, "topic")}.`,
+  });
+}
+
 /** @type {import("../kit/bulk.js").BulkAction} */
 export const resumeAction = {
   label: "Resume",
@@ -252,4 +299,7 @@ export const resumeAction = {
   keepsSelection: true,
   skipReason: findObstacle,
   request: resumeRequest,
+  previewRow: previewResumeRow,
+  preview: summarizeResumes,
+  isHarmful: (preview) => preview.endsOthers,
 };

@@ -1,6 +1,7 @@
 /** The button that ends a pause of writes, on the topic's page and on the problem of a forgotten pause. */
 
 import { actionDialog, api, button } from "../kit/index.js";
+import { showResumePreview } from "../subscriptions/pause_warnings.js";
 
 export const EVERYBODY = "*";
 
@@ -9,6 +10,14 @@ export const describeWrites = (role) => (role === EVERYBODY ? "Writes" : `Writes
 
 /** @param {string} topic @param {string} role */
 export function resumeWritesButton(topic, role) {
+  /** @param {boolean} [preview] @returns {Api.Request} */
+  const request = (preview) => ({
+    method: "POST",
+    path: api.path("scalable", topic, "resumeWrites"),
+    query: { preview },
+    body: { roles: [role] },
+  });
+
   const open = () =>
     actionDialog({
       title: "Resume writes",
@@ -16,11 +25,8 @@ export function resumeWritesButton(topic, role) {
       permission: "admin",
       scope: topic,
       description: `${describeWrites(role)} will be stored again, unless another pause applies to them.`,
-      request: () => ({
-        method: "POST",
-        path: api.path("scalable", topic, "resumeWrites"),
-        body: { roles: [role] },
-      }),
+      request: () => request(),
+      preview: async () => showResumePreview(await api.send(request(true))),
       cli: () => ["writes", "resume", topic, "--role", role],
       successMessage: "Resumed the writes.",
     });

@@ -1,8 +1,26 @@
 /** Pause the writes to a topic: the dialog, and the banners below the topic's header. */
 
-import { actionDialog, api, banner, button, h, parseList, poll, render, verbatim } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  banner,
+  button,
+  h,
+  parseList,
+  poll,
+  render,
+  toast,
+  verbatim,
+} from "../kit/index.js";
 import { describePause } from "../stats/subscriptions.js";
-import { pauseEnd, pauseFields, pauseOptions, requireSamePause } from "../subscriptions/pause.js";
+import {
+  pauseEnd,
+  pauseFields,
+  pauseOptions,
+  reportPause,
+  requireSamePause,
+} from "../subscriptions/pause.js";
+import { warningBanners } from "../subscriptions/pause_warnings.js";
 import { describeWrites, EVERYBODY, resumeWritesButton } from "./resume_writes.js";
 
 const MAX_REASON_LENGTH = 200;
@@ -15,22 +33,8 @@ function showPreview({ warnings, writers }) {
     writers.length > 0
       ? h("p", {}, "Recent writers: ", verbatim(writers.slice(0, MAX_SHOWN_WRITERS).join(", ")), more)
       : h("p", {}, "No role has written to this topic recently."),
-    warnings.map(({ code, message }) =>
-      banner({ tone: code === "local" ? "accent" : "warning", text: message }),
-    ),
+    warningBanners(warnings),
   ];
-}
-
-/** A new pause would replace the end of an existing one. @param {Api.WritePause[]} pauses @param {string[]} roles */
-function requireUnpaused(pauses, roles) {
-  const wanted = roles.length > 0 ? roles : [EVERYBODY];
-  const existing = pauses.find(({ role }) => wanted.includes(role));
-  if (!existing) return;
-
-  throw new api.ApiError(409, {
-    reason: `${describeWrites(existing.role)} are already paused.`,
-    hint: "Nothing was saved. The banner of that pause lets you change its end.",
-  });
 }
 
 /** Begin a pause, or change the one that is given. @param {string} topic @param {Api.WritePause} [pause] */
@@ -38,29 +42,41 @@ export function openPauseWrites(topic, pause) {
   /** @param {any} values @returns {string[]} */
   const listRoles = (values) => (pause ? [pause.role] : (values.roles ?? []));
 
-  /** @param {any} values @param {boolean} [preview] @returns {Api.Request} */
-  function request(values, preview) {
+  /** @param {any} values @param {{preview?: boolean, untilMs?: ?number}} [options] @returns {Api.Request} */
+  function request(values, { preview, untilMs = pauseEnd(values) } = {}) {
     const roles = listRoles(values);
     return {
       method: "POST",
       path: api.path("scalable", topic, "pauseWrites"),
-      query: { preview },
+      query: { preview, keepLonger: pause ? false : null },
       body: {
         roles: roles.length > 0 ? roles : null,
-        untilMs: pauseEnd(values),
-        reason: values.reason || null,
+        untilMs,
+        reason: values.reason || (pause ? "" : null),
       },
     };
   }
 
   /** @param {any} values */
-  async function send(values) {
+  async function readPauses(values) {
     const { pauses } = await api.get(api.path("scalable", topic, "writePauses"));
-    const latest = pauses.find(({ role }) => role === pause?.role);
-    if (pause) requireSamePause(pause, latest, values);
-    else requireUnpaused(pauses, listRoles(values));
+    const roles = listRoles(values);
+    return pauses.filter(({ role }) => (roles.length > 0 ? roles.includes(role) : role === EVERYBODY));
+  }
 
-    return api.send(request(values));
+  /** @param {any} values */
+  async function saveEnd(values) {
+    const [latest] = await readPauses(values);
+    requireSamePause(pause, latest, values);
+    await api.send(request(values));
+    toast("Saved the pause.");
+  }
+
+  /** @param {any} values */
+  async function begin(values) {
+    const untilMs = pauseEnd(values);
+    await api.send(request(values, { untilMs }));
+    reportPause(await readPauses(values), untilMs, "Paused the writes.");
   }
 
   const roles = {
@@ -74,6 +90,7 @@ export function openPauseWrites(topic, pause) {
   const reason = {
     name: "reason",
     label: "Reason",
+    value: pause?.reason,
     maxlength: MAX_REASON_LENGTH,
     help: "Producers see it in their error.",
   };
@@ -86,10 +103,10 @@ export function openPauseWrites(topic, pause) {
     description:
       !pause &&
       "Producers get an error, and must send those messages again later. Consumers continue, and open transactions can commit what they have stored.",
-    fields: pause ? pauseFields(pause.untilMs) : [roles, ...pauseFields(), reason],
+    fields: pause ? [...pauseFields(pause.untilMs), reason] : [roles, ...pauseFields(), reason],
     request: (values) => request(values),
-    send,
-    preview: async (values) => showPreview(await api.send(request(values, true))),
+    send: pause ? saveEnd : begin,
+    preview: async (values) => showPreview(await api.send(request(values, { preview: true }))),
     cli: (/** @type {any} */ values) => [
       "writes",
       "pause",
@@ -97,8 +114,8 @@ export function openPauseWrites(topic, pause) {
       ...listRoles(values).flatMap((role) => ["--role", role]),
       ...pauseOptions(values),
       ...(values.reason ? ["--reason", values.reason] : []),
+      ...(pause ? ["--replace"] : []),
     ],
-    successMessage: pause ? "Saved the pause." : "Paused the writes.",
   });
 }
 
