@@ -55,6 +55,7 @@ from scalable.domain.failover import NOT_CHECKED, NOTES
 from scalable.domain.names import SettingScope, TopicName, validate_part
 from scalable.domain.properties import Properties
 from scalable.domain.replication import validate_peer_name
+from scalable.domain.replication_rules import RuleChange
 from scalable.domain.subscriptions.standby import PeerReport
 from scalable.metadata.replication import peers as peer_metadata
 from scalable.metadata.replication.links import LinkStatus, PeerStatus
@@ -225,8 +226,29 @@ def serialize_link(link: LinkStatus) -> rest.ReplicationLink:
     }
 
 
+def serialize_preview(changes: list[RuleChange]) -> rest.ReplicationPreview:
+    return {
+        "changes": [
+            {
+                "onPeer": change.is_on_peer,
+                "scope": change.scope,
+                "oldQuotaBytes": change.old_quota_bytes,
+                "newQuotaBytes": change.new_quota_bytes,
+                "description": change.description,
+            }
+            for change in changes
+        ]
+    }
+
+
+class EnableReplicationQuery(CreateOnlyQuery):
+    """With `createOnly`, the request fails if this installation already has the rule."""
+
+    preview: bool = False
+
+
 class EnableReplicationBody(Body):
-    """`bothWays` also adds the opposite rule on the peer.
+    """`bothWays` also adds the opposite rule on the peer, unless a rule there already covers the scope.
 
     Above `backlogQuotaBytes`, a topic's oldest messages are not replicated. 9007199254740991 means no quota,
     and is the default. Null keeps an existing rule's quota.
@@ -244,10 +266,20 @@ class EnableReplicationBody(Body):
     namespace_too=True,
 )
 def enable_replication(
-    scope: SettingScope, peer: str, query: CreateOnlyQuery, body: EnableReplicationBody | None
-) -> None:
+    scope: SettingScope, peer: str, query: EnableReplicationQuery, body: EnableReplicationBody | None
+) -> rest.ReplicationPreview | None:
     """Replicate a topic to a peer, or change the backlog quota."""
     body = body or EnableReplicationBody()
+    if query.preview:
+        changes = rules.preview_enable(
+            scope=scope,
+            peer=validate_peer_name(peer),
+            both_ways=body.both_ways,
+            backlog_quota_bytes=body.backlog_quota_bytes,
+            create_only=query.create_only,
+        )
+        return serialize_preview(changes)
+
     rules.enable(
         scope=scope,
         peer=validate_peer_name(peer),
@@ -255,6 +287,7 @@ def enable_replication(
         backlog_quota_bytes=body.backlog_quota_bytes,
         create_only=query.create_only,
     )
+    return None
 
 
 class RemoveReplicationQuery(Query):
@@ -262,6 +295,7 @@ class RemoveReplicationQuery(Query):
 
     both_ways: bool = False
     force: bool = False
+    preview: bool = False
 
 
 @api.delete(
@@ -271,9 +305,16 @@ class RemoveReplicationQuery(Query):
     audit="replication.remove",
     namespace_too=True,
 )
-def remove_replication(scope: SettingScope, peer: str, query: RemoveReplicationQuery) -> None:
+def remove_replication(
+    scope: SettingScope, peer: str, query: RemoveReplicationQuery
+) -> rest.ReplicationPreview | None:
     """Remove the replication rule of a topic."""
-    rules.remove(scope=scope, peer=validate_peer_name(peer), both_ways=query.both_ways, force=query.force)
+    peer = validate_peer_name(peer)
+    if query.preview:
+        return serialize_preview(rules.preview_remove(scope=scope, peer=peer, both_ways=query.both_ways))
+
+    rules.remove(scope=scope, peer=peer, both_ways=query.both_ways, force=query.force)
+    return None
 
 
 @api.post(

@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TextIO
 
 import click
@@ -17,6 +18,7 @@ from scalable.cli.params import (
     TEXT_FILE,
     Target,
     limit_option,
+    preview_option,
     read_text,
     target_argument,
     target_field,
@@ -112,7 +114,6 @@ LINK_COLUMNS = ("topic", "peer", "state", "msgRate", "backlogMessages", "lagSeco
 
 peer_argument = click.argument("peer")
 filter_argument = click.argument("target", type=TARGET, metavar="[TOPIC|NAMESPACE]", required=False)
-both_ways_option = click.option("--both-ways", is_flag=True, help="Do the same on the peer.")
 
 
 @click.group()
@@ -157,12 +158,13 @@ def rules(invocation: Invocation, admin: Admin, target: Target | None, limit: in
 @replication.command()
 @target_argument
 @peer_argument
-@both_ways_option
+@click.option("--both-ways", is_flag=True, help="Also add the opposite rule, unless the peer has its own.")
 @click.option(
     "--backlog-quota",
     type=SIZE_LIMIT,
     help="Skip the oldest messages of a topic whose backlog is larger. A new rule is unlimited.",
 )
+@preview_option
 @yes_option
 @with_admin
 def enable(
@@ -172,16 +174,41 @@ def enable(
     peer: str,
     both_ways: bool,
     backlog_quota: int | None,
+    preview: bool,
     yes: bool,
 ) -> None:
     """Replicate to a peer, or change the backlog quota."""
     if backlog_quota == UNLIMITED:
         backlog_quota = NO_BACKLOG_QUOTA
-    elif backlog_quota is not None and not yes:
+
+    send = partial(
+        admin.enable_replication, target, peer, both_ways=both_ways, backlog_quota_bytes=backlog_quota
+    )
+    if preview or both_ways:
+        _review_rules(invocation, send(preview=True), preview=preview)
+    if backlog_quota is not None and backlog_quota != NO_BACKLOG_QUOTA and not yes:
         _confirm_backlog_quota(invocation, admin, target, peer, backlog_quota)
 
-    admin.enable_replication(target, peer, both_ways=both_ways, backlog_quota_bytes=backlog_quota)
+    send()
     invocation.output.done(f"Enabled replication of {target} to {peer}", peer=peer, **target_field(target))
+
+
+def _review_rules(
+    invocation: Invocation, predicted: rest.ReplicationPreview | None, *, preview: bool
+) -> None:
+    """End the command with a preview, or else say what is about to happen on the peer."""
+    assert predicted is not None
+    if not preview:
+        for change in predicted["changes"]:
+            if change["onPeer"]:
+                invocation.output.warn(f"This {change['description']}.")
+        return
+
+    if invocation.output.as_json:
+        invocation.output.document(predicted)
+    else:
+        invocation.output.names(f"This {change['description']}." for change in predicted["changes"])
+    click.get_current_context().exit()
 
 
 def _confirm_backlog_quota(
@@ -226,18 +253,30 @@ def resume(invocation: Invocation, admin: Admin, target: Target, peer: str, skip
 @replication.command()
 @target_argument
 @peer_argument
-@both_ways_option
+@click.option("--both-ways", is_flag=True, help="Also remove the opposite rule on the peer.")
 @click.option("--force", is_flag=True, help="Remove it although the peer still lacks messages.")
+@preview_option
 @yes_option
 @with_admin
 def remove(
-    invocation: Invocation, admin: Admin, target: Target, peer: str, both_ways: bool, force: bool, yes: bool
+    invocation: Invocation,
+    admin: Admin,
+    target: Target,
+    peer: str,
+    both_ways: bool,
+    force: bool,
+    preview: bool,
+    yes: bool,
 ) -> None:
     """Remove a rule."""
+    send = partial(admin.remove_replication, target, peer, both_ways=both_ways, force=force)
+    if preview or (both_ways and not yes):
+        _review_rules(invocation, send(preview=True), preview=preview)
     if not yes:
         backlog = ", including its backlog" if force else ""
         click.confirm(f"Stop replicating {target} to {peer}{backlog}?", abort=True, err=True)
-    admin.remove_replication(target, peer, both_ways=both_ways, force=force)
+
+    send()
     invocation.output.done(f"Removed replication of {target} to {peer}", peer=peer, **target_field(target))
 
 

@@ -4,6 +4,7 @@ from typing import cast
 
 from scalable.client.admin.http import (
     RestClient,
+    decode_body,
     join_path,
     page_items,
     scope_path,
@@ -88,21 +89,26 @@ class ReplicationAdmin(RestClient):
         *,
         both_ways: bool = False,
         backlog_quota_bytes: int | None = None,
-    ) -> None:
+        preview: bool = False,
+    ) -> rest.ReplicationPreview | None:
         """Replicate all retained and future messages to a peer, or change the quota of an existing rule.
 
         Args:
             scope: A topic, or `tenant/namespace` for all its current and future topics.
             peer: The name of the peer.
-            both_ways: Also add the opposite rule. The peer must have registered this installation.
+            both_ways: Also add the opposite rule. The peer must have registered this installation. If a rule
+                there already covers the scope, that rule stays as it is, with its quota.
             backlog_quota_bytes: The backlog of a topic above which its oldest messages are not replicated.
                 A new rule has no quota. To remove one, pass `2**53 - 1`.
+            preview: Only return what would happen to the rules.
 
         Raises:
             PeerInvalid: The peer is unreachable, lacks the namespace, or does not permit the replication.
         """
         body = {"bothWays": both_ways, "backlogQuotaBytes": backlog_quota_bytes}
-        self._call("PUT", rule_path(scope, peer), json=body)
+        params = {"preview": True} if preview else {}
+        response = self._call("PUT", rule_path(scope, peer), params=params, json=body)
+        return cast("rest.ReplicationPreview", decode_body(response)) if preview else None
 
     def pause_replication(self, scope: SettingScope | str, peer: str) -> None:
         """Stop sending a topic or `tenant/namespace` to a peer. The backlog grows up to its quota.
@@ -128,8 +134,14 @@ class ReplicationAdmin(RestClient):
         self._call("POST", rule_path(scope, peer, "resume"), params={"skipRejected": skip_rejected})
 
     def remove_replication(
-        self, scope: SettingScope | str, peer: str, *, both_ways: bool = False, force: bool = False
-    ) -> None:
+        self,
+        scope: SettingScope | str,
+        peer: str,
+        *,
+        both_ways: bool = False,
+        force: bool = False,
+        preview: bool = False,
+    ) -> rest.ReplicationPreview | None:
         """Remove a rule. The peer keeps the messages that it has.
 
         Args:
@@ -137,12 +149,17 @@ class ReplicationAdmin(RestClient):
             peer: The name of the peer.
             both_ways: Also remove the opposite rule on the peer.
             force: Remove it although this installation has messages that the peer would then never get.
+            preview: Only return what would happen to the rules.
 
         Raises:
             ReplicationNotFound: The scope has no rule of its own.
             ReplicationPending: There are such messages, and `force` is not set.
         """
-        self._call("DELETE", rule_path(scope, peer), params={"bothWays": both_ways, "force": force})
+        params = {"bothWays": both_ways, "force": force}
+        if preview:
+            params["preview"] = True
+        response = self._call("DELETE", rule_path(scope, peer), params=params)
+        return cast("rest.ReplicationPreview", decode_body(response)) if preview else None
 
     def acknowledge_replication_gaps(self, scope: SettingScope | str, peer: str) -> None:
         """Clear the reported gaps of a topic or `tenant/namespace`. The audit log keeps their counts."""

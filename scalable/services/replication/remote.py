@@ -4,7 +4,7 @@ import ssl
 import time
 from dataclasses import dataclass, field
 from typing import TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import httpx
 import msgspec
@@ -13,8 +13,9 @@ from scalable.client.admin.http import namespace_path, topic_path
 from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rule_path
 from scalable.client.credentials import validate_token
 from scalable.domain.access import Permission
-from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound
+from scalable.domain.errors import AlreadyExists, PeerInvalid, ReplicationNotFound, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
+from scalable.domain.replication import MAX_PEERS
 from scalable.domain.validity import Validity
 from scalable.metadata import topics
 from scalable.metadata.replication import peers
@@ -98,6 +99,17 @@ class _Identity(msgspec.Struct):
         return [grant.scope for grant in self.grants if Permission.REPLICATE in grant.permissions]
 
 
+class RemoteRule(msgspec.Struct, rename="camel"):
+    scope: str
+    peer: str
+    paused: bool
+    backlog_quota_bytes: int
+
+
+class _Replication(msgspec.Struct):
+    rules: list[RemoteRule]
+
+
 class _Error(msgspec.Struct):
     code: str
     reason: str
@@ -138,17 +150,36 @@ class RemotePeer:
             self._request("GET", namespace_path(f"{scope.tenant}/{scope.namespace}"))
 
     def enable_reverse(self, scope: SettingScope, *, backlog_quota_bytes: int | None) -> None:
-        """Make the peer replicate the scope to this installation."""
-        path = rule_path(scope, self._find_own_name())
+        """Make the peer replicate the scope to this installation, unless one of its rules does so."""
+        own_name = self._find_own_name()
         if isinstance(scope, TopicName):  # The rule needs its topic before a replicator has created it.
             body = describe_replica(topics.read(scope), peers.read(self.name), recreate=True)
             self._request("POST", topic_path(scope, "replication", "open"), body=body)
-        self._request("PUT", path, body={"backlogQuotaBytes": backlog_quota_bytes})
+
+        # A new rule for a topic would override the quota and the pause of its namespace's rule.
+        if self._find_rule(scope, own_name) is None:
+            path = f"{rule_path(scope, own_name)}?createOnly=true"
+            self._request(
+                "PUT", path, body={"backlogQuotaBytes": backlog_quota_bytes}, ignore=(AlreadyExists.code,)
+            )
+
+    def find_reverse(self, scope: SettingScope) -> RemoteRule | None:
+        """Return the rule by which the peer replicates the scope to this installation, if it has one."""
+        return self._find_rule(scope, self._find_own_name())
 
     def remove_reverse(self, scope: SettingScope) -> None:
         """Remove the peer's rule for this installation, if it has one."""
         path = rule_path(scope, self._find_own_name())
         self._request("DELETE", path, ignore=(ReplicationNotFound.code, TopicNotFound.code))
+
+    def _find_rule(self, scope: SettingScope, own_name: str) -> RemoteRule | None:
+        # A namespace's rules come before those of its topics, so the first page has all that can apply.
+        level = "topic" if isinstance(scope, TopicName) else "namespace"
+        query = urlencode({level: scope.path, "limit": 2 * MAX_PEERS})
+        listed = self._get(f"/admin/v2/scalable-replication?{query}", _Replication).rules
+
+        by_scope = {rule.scope: rule for rule in listed if rule.peer == own_name}
+        return by_scope.get(scope.path) or by_scope.get(f"{scope.tenant}/{scope.namespace}")
 
     def _find_own_name(self) -> str:
         lineage_id = get_installation().lineage_id

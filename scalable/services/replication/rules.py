@@ -25,6 +25,7 @@ from scalable.domain.replication import (
     GapCause,
     subscription_name,
 )
+from scalable.domain.replication_rules import RuleChange
 from scalable.metadata import namespaces, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import links, peers
@@ -57,18 +58,11 @@ def enable(
 ) -> None:
     """Replicate a scope from its earliest retained messages, or change the quota of its rule.
 
-    The peer must be reachable to add a rule, and for `both_ways`.
+    The peer must be reachable to add a rule, and for `both_ways`. The quota of its own rule stays.
 
     Raises PeerInvalid, CredentialUnreadable, TenantProtected, or with `create_only` AlreadyExists.
     """
-    if scope.tenant == SYSTEM_TENANT:
-        raise TenantProtected(tenant=scope.tenant)
-
-    exists = AlreadyExists(problem=f"{scope.path} already has a rule for {peer}")
-    if _find_rule(scope, peer) is None:
-        _connect(peer).check_scope(scope)
-    elif create_only:  # Refuse before the peer's opposite rule changes.
-        raise exists
+    _check_enable(scope, peer, create_only=create_only)  # Refuse before the peer gets its opposite rule.
     if both_ways:
         _connect(peer).enable_reverse(scope, backlog_quota_bytes=backlog_quota_bytes)
 
@@ -76,7 +70,7 @@ def enable(
         key = _lock(scope, peer)
         before = rule_metadata.find(key)
         if before and create_only:
-            raise exists
+            raise _rule_exists(scope, peer)
 
         current_quota = before.backlog_quota_bytes if before else NO_BACKLOG_QUOTA
         quota_bytes = backlog_quota_bytes or current_quota
@@ -85,6 +79,63 @@ def enable(
         audit.record("replication.enable", scope, before=_describe(before), after=after)
 
     apply_rules(seconds=APPLY_SECONDS)
+
+
+def preview_enable(
+    *, scope: SettingScope, peer: str, both_ways: bool, backlog_quota_bytes: int | None, create_only: bool
+) -> list[RuleChange]:
+    """Return what `enable` would do here, and with `both_ways` on the peer. Raises its errors."""
+    own = _check_enable(scope, peer, create_only=create_only)
+    old_bytes = own.backlog_quota_bytes if own else None
+    new_bytes = backlog_quota_bytes or old_bytes or NO_BACKLOG_QUOTA
+    changes = [RuleChange(peer, scope.path, old_bytes, new_bytes, is_paused=bool(own and own.paused))]
+
+    if both_ways:
+        reverse = _describe_reverse(scope, peer)
+        if reverse.old_quota_bytes is None:
+            reverse = reverse._replace(new_quota_bytes=backlog_quota_bytes or NO_BACKLOG_QUOTA)
+        changes.append(reverse)
+    return changes
+
+
+def _check_enable(scope: SettingScope, peer: str, *, create_only: bool) -> RuleRecord | None:
+    """Return the scope's present rule."""
+    if scope.tenant == SYSTEM_TENANT:
+        raise TenantProtected(tenant=scope.tenant)
+
+    rule = _find_rule(scope, peer)
+    if rule is None:
+        _connect(peer).check_scope(scope)
+    elif create_only:
+        raise _rule_exists(scope, peer)
+    return rule
+
+
+def _rule_exists(scope: SettingScope, peer: str) -> AlreadyExists:
+    return AlreadyExists(problem=f"{scope.path} already has a rule for {peer}")
+
+
+def _describe_reverse(scope: SettingScope, peer: str) -> RuleChange:
+    """Return the peer's opposite rule as a change that keeps it."""
+    rule = _connect(peer).find_reverse(scope)
+    if rule is None:
+        return RuleChange(peer, scope.path, None, None, is_on_peer=True)
+
+    quota_bytes = rule.backlog_quota_bytes
+    return RuleChange(peer, rule.scope, quota_bytes, quota_bytes, is_on_peer=True, is_paused=rule.paused)
+
+
+def preview_remove(*, scope: SettingScope, peer: str, both_ways: bool) -> list[RuleChange]:
+    """Return the rules that `remove` would delete. Raises its errors, except those about backlogs."""
+    own = _find_rule(scope, peer)
+    if own is None:
+        raise ReplicationNotFound(resource=str(scope), peer=peer)
+    changes = [RuleChange(peer, scope.path, own.backlog_quota_bytes, None, is_paused=own.paused)]
+
+    if both_ways:
+        reverse = _describe_reverse(scope, peer)
+        changes.append(reverse._replace(new_quota_bytes=None) if reverse.scope == scope.path else reverse)
+    return changes
 
 
 def remove(*, scope: SettingScope, peer: str, both_ways: bool = False, force: bool = False) -> None:

@@ -57,6 +57,25 @@ class ReplicationRule(TypedDict):
     backlogQuotaBytes: int
 
 
+class RuleChange(TypedDict):
+    """What a request would do to a rule here, or `onPeer`. A null quota stands for no rule.
+
+    `description` is the rest of a sentence that starts with "This change".
+    """
+
+    onPeer: bool
+    scope: str
+    oldQuotaBytes: int | None
+    newQuotaBytes: int | None
+    description: str
+
+
+class ReplicationPreview(TypedDict):
+    """The change of this installation's rule, and with `bothWays` that of the peer's opposite rule."""
+
+    changes: list[RuleChange]
+
+
 class ReplicationGap(TypedDict):
     """A difference between the two sides. `messages` is an upper bound, or 0 if the number is unknown."""
 

@@ -126,7 +126,9 @@ def test_commands(
     east.create_topic()
     for line, expected in [
         (f"peers set west {west.url} --peer-token-file {tmp_path}/token", "Saved"),
+        ("replication enable public/default west --preview", "This adds a rule for public/default here"),
         ("replication enable public/default west --backlog-quota 500B", "Enabled"),
+        ("-o json replication remove public/default west --preview", '"oldQuotaBytes": 500'),
         ("replication rules", "500"),
         ("replication pause public/default/orders west", "Paused"),
         ("replication status public/default", "paused"),

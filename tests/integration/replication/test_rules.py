@@ -2,7 +2,9 @@
 
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from importlib import import_module
+from typing import Any
 
 import httpx
 import pytest
@@ -136,6 +138,36 @@ def test_both_ways(east: Site, west: Site) -> None:
     Link(east, "west").drain()
     here.remove_replication(TOPIC, "west", both_ways=True)
     assert here.get_replication()["links"] == there.get_replication()["links"] == []
+
+
+@pytest.mark.parametrize("own_scope", [TOPIC.path, NAMESPACE.path])
+def test_both_ways_keeps_the_rule_of_the_peer(east: Site, west: Site, own_scope: str) -> None:
+    here, there = connect(east), connect(west)
+    for site in (east, west):
+        site.create_topic()
+    there.grant_on_topic(TOPIC, "east", ["replicate"])
+    here.set_peer("west", url=west.url, token=mint_token(role="east"))
+    there.set_peer("origin", url=east.url, token=mint_token(role="admin"))
+    enable = partial(here.enable_replication, TOPIC, "west", both_ways=True, backlog_quota_bytes=2**20)
+
+    def describe(preview: Any) -> str:
+        return preview["changes"][1]["description"]
+
+    assert describe(enable(preview=True)).startswith(f"adds a rule for {TOPIC.path} on west")
+    assert here.get_replication()["rules"] == there.get_replication()["rules"] == []
+
+    there.enable_replication(own_scope, "origin", backlog_quota_bytes=50 * 2**30)
+    there.pause_replication(own_scope, "origin")
+    own_rules = there.get_replication()["rules"]
+    kept = f"keeps the paused rule for {own_scope} on west, with a backlog quota of 50 GiB"
+    assert describe(enable(preview=True)) == kept
+
+    for _ in range(2):
+        enable()
+    removal = describe(here.remove_replication(TOPIC, "west", both_ways=True, preview=True))
+    assert removal.startswith("removes" if own_scope == TOPIC.path else "keeps")
+    assert there.get_replication()["rules"] == own_rules
+    assert here.get_replication()["rules"][0]["backlogQuotaBytes"] == 2**20
 
 
 def test_reserved_subscription_is_protected(east: Site, west: Site, link: Link) -> None:

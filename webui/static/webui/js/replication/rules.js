@@ -3,7 +3,7 @@
 import { conflictError, reviewDialog } from "../admin/change_list.js";
 import { parseScope, scopeLevel, scopePath } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
-import { actionDialog, api, config } from "../kit/index.js";
+import { actionDialog, api, config, format, h } from "../kit/index.js";
 
 /** The quota of a rule that never skips messages. */
 export const NO_QUOTA = Number.MAX_SAFE_INTEGER;
@@ -37,6 +37,13 @@ async function findRule({ scope, peer }) {
     if (found || rules.length === 0) return found;
     offset = nextOffset;
   }
+}
+
+/** Return what a request would do on the peer. @param {Api.Request} request @returns {Promise<string[]>} */
+async function previewOnPeer(request) {
+  /** @type {Api.ReplicationPreview} */
+  const { changes } = await api.send({ ...request, query: { ...request.query, preview: true } });
+  return changes.filter((change) => change.onPeer).map((change) => change.description);
 }
 
 /** @param {Api.ReplicationRule} [rule] */
@@ -81,13 +88,17 @@ export function openEnable(peerNames, rule) {
 
   async function review(values) {
     const existing = !rule && (await findRule(values));
-    if (!existing) return describe(values);
+    if (existing)
+      throw new api.ApiError(409, {
+        code: "already_exists",
+        reason: `It already replicates to ${values.peer}, with the backlog quota ${formatQuota(existing.backlogQuotaBytes)}.`,
+        hint: "To change that, edit its rule.",
+      });
 
-    throw new api.ApiError(409, {
-      code: "already_exists",
-      reason: `It already replicates to ${values.peer}, with the backlog quota ${formatQuota(existing.backlogQuotaBytes)}.`,
-      hint: "To change that, edit its rule.",
-    });
+    const outcome = describe(values);
+    const onPeer = values.bothWays ? await previewOnPeer(request(values)) : [];
+    outcome.effects.push(...onPeer.map((description) => ({ harmful: false, description })));
+    return outcome;
   }
 
   reviewDialog({
@@ -117,7 +128,7 @@ export function openEnable(peerNames, rule) {
         name: "bothWays",
         label: "Both ways",
         type: "checkbox",
-        help: "Also save the opposite rule. The peer must have registered this installation.",
+        help: "Also add the opposite rule, unless the peer has its own. The peer must have registered this installation.",
       },
       {
         name: "backlogQuotaBytes",
@@ -186,6 +197,15 @@ export function openAcknowledgeGaps(target) {
 
 /** @param {Api.ReplicationRule} rule */
 export function openRemove(rule) {
+  /** @returns {Api.Request} */
+  const request = (query) => ({ method: "DELETE", path: rulePath(rule), query, timeoutMs: 60_000 });
+
+  async function preview(values) {
+    if (!values.bothWays) return null;
+    const onPeer = await previewOnPeer(request(values));
+    return onPeer.map((description) => h("p", {}, `${format.capitalize(description)}.`));
+  }
+
   actionDialog({
     title: "Remove rule",
     description: `${rule.peer} keeps its messages, but will receive no more from ${rule.scope} unless another rule covers them.`,
@@ -194,7 +214,8 @@ export function openRemove(rule) {
       { name: "bothWays", label: "Also remove the opposite rule on the peer", type: "checkbox" },
       { name: "force", label: "Remove it although the peer still lacks messages", type: "checkbox" },
     ],
-    request: (query) => ({ method: "DELETE", path: rulePath(rule), query, timeoutMs: 60_000 }),
+    request,
+    preview,
     cli: ({ bothWays, force }) => command("remove", rule, bothWays && "--both-ways", force && "--force"),
     successMessage: "Removed the rule.",
   });
