@@ -577,6 +577,11 @@ def find_user(username: str, *, lock: bool = False) -> UserRecord | None:
     return None if row is None else _user_record(row)
 
 
+def select_usernames(names: Collection[str]) -> set[str]:
+    """Return those of the names that belong to a user."""
+    return set(User.objects.filter(username__in=names).values_list("username", flat=True))
+
+
 def read_password_hash(username: str) -> str:
     """Return a user's password hash, or raise UserNotFound."""
     password_hash = User.objects.filter(username=username).values_list("password", flat=True).first()

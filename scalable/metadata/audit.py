@@ -152,6 +152,14 @@ def list_changes(
     return [_to_record(row) for row in rows.filter(at__gte=to_datetime(from_ms)).order_by("-id")[:limit]]
 
 
+def find_user_deletions(usernames: Collection[str]) -> dict[str, int]:
+    """Return the id of the event of each name's last deletion, if the log has one."""
+    targets = [f"users/{username}" for username in usernames]
+    rows = AuditEvent.objects.filter(target__in=targets, action="user.delete", outcome="done")
+    events = rows.order_by("id").values_list("target", "id")
+    return {target.removeprefix("users/"): event_id for target, event_id in events}
+
+
 def is_unconfirmed(action: str, target: str) -> bool:
     """Return whether another system was last asked for this action without confirming it."""
     rows = AuditEvent.objects.filter(target=_fit_target(target), action=action).order_by("-id")

@@ -17,6 +17,7 @@ from scalable.services.access import authorization
 from scalable.services.decoding import Scan
 from scalable.services.effects.access import list_lost_grants, list_lost_subscriptions
 from scalable.services.effects.dry_run import DryRun, Proposal, paginate, start_runs
+from scalable.services.effects.grantees import list_doubtful_roles
 from scalable.services.effects.losses import list_effects
 from scalable.services.effects.proposals import FinalState
 from scalable.services.effects.rules import apply_topic_rules
@@ -55,6 +56,7 @@ def _list_all(
     sweeps = _Sweeps(changes, state.list_proposals(), deadline)
 
     yield from list_lost_safeguards(changes, state)
+    yield from list_doubtful_roles(changes, subject)
     yield from sweeps.list_harm()
     yield from list_lost_grants(changes, subject, deadline)
     yield from list_lost_subscriptions(changes, deadline)

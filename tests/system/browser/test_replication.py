@@ -1,5 +1,6 @@
 """The Replication page, and the switch for replicated subscriptions."""
 
+import json
 import re
 
 import pytest
@@ -19,6 +20,7 @@ from scalable.metadata.topics import read as read_topic
 from scalable.models import ReplicationSource
 from scalable.services.subscriptions.lifecycle import set_replicated
 from tests.support.console import Console
+from tests.support.fixed_answers import answering
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.replication import add_link
 from tests.support.topology import make_topic, topic_name
@@ -166,3 +168,34 @@ async def test_standby_names_its_peer_before_a_backlog_is_cleared(console: Conso
     await expect(dialog).to_contain_text("This also applies to west.")
     await expect(dialog).to_contain_text("billing on public/default/orders")
     await console.screenshot("standby-bulk")
+
+
+@pytest.mark.nightly
+async def test_both_ways_shows_what_happens_on_the_peer(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    answer = {
+        "lineageId": "west",
+        "superuser": True,
+        "grants": [],
+        "peers": [{"name": "east", "lineageId": console.call("GET", "installation")["lineageId"]}],
+        "rules": [{"scope": "public/default", "peer": "east", "paused": False, "backlogQuotaBytes": 2**30}],
+    }
+
+    with answering(200, {"Content-Type": "application/json"}, json.dumps(answer).encode()) as url:
+        console.call("PUT", "peers/west", {"url": url, "token": "secret"})
+        await console.open("/replication")
+        await page.get_by_role("button", name="Enable replication").first.click()
+        await dialog.get_by_label("Namespace or topic").fill("public/default")
+        await dialog.get_by_label("Backlog quota").fill("1 MiB")
+        await dialog.get_by_label("Both ways").check()
+        await expect(dialog).to_contain_text(
+            "Keeps the rule for public/default on west, with a backlog quota of 1 GiB"
+        )
+        await console.screenshot("enable-both-ways")
+        await dialog.locator("[type=submit]").click()
+
+        await page.locator("#rules").get_by_text("Manage").click()
+        await page.get_by_role("button", name="Remove rule").click()
+        await dialog.get_by_label("Also remove the opposite rule").check()
+        await expect(dialog).to_contain_text("Removes the rule for public/default on west")
+        await console.screenshot("remove-both-ways")

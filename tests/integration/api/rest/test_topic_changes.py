@@ -2,9 +2,11 @@
 
 from typing import Any
 
+from django.contrib.auth.models import User
+
 from scalable.db import prepared
 from tests.support.growth import assert_not_grown, count_work, find_lowest
-from tests.support.rest.changes import apply, change, preview, statuses
+from tests.support.rest.changes import CHANGES, apply, change, preview, statuses
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import subscribe
 from tests.support.topology import make_topic
@@ -90,3 +92,53 @@ def test_history_reads_neither_other_topics_nor_autoscaling(db: None) -> None:
         prepared.execute("ANALYZE scalable_auditevent", [])
         work.append(find_lowest([count_work(history) for _ in range(2)], ("statements", "examined_rows")))
     assert_not_grown(work[0], work[1], factor=2)
+
+
+def test_access_of_a_deleted_user_is_restored_only_after_a_question(rest: Rest) -> None:
+    def ask(*changes: object, role: str = "owner") -> list[str]:
+        outcomes = preview(*changes, role=role)["changes"]
+        return [effect["description"] for outcome in outcomes for effect in outcome["effects"]]
+
+    def add_ada() -> None:
+        assert (
+            rest.call("PUT", "/admin/v2/users/ada", {"password": "correct horse battery"}).status_code < 300
+        )
+
+    subscribe(make_topic("orders"))
+    add_ada()
+    roles = change("orders", "roles", ["app", "user:ada"], subscription="s")
+    grant = change("orders", "grant", ["admin"], role="user:ada")
+    apply(change("", "grant", ["admin"], role="owner"))
+    assert ask(roles, grant) == []
+    apply(roles, grant)
+
+    rest.call("DELETE", "/admin/v2/users/ada")
+    [restore] = history("owner")[0]["restore"]
+    assert (
+        ask(restore, roles)
+        == ["gives access to whoever gets the name ada, because there is no such user"] * 2
+    )
+    assert Rest("owner").error("POST", CHANGES, {"changes": [restore]}) == (409, "change_harmful")
+
+    add_ada()
+    assert ["not the deleted user" in question for question in ask(restore, roles)] == [True, True]
+
+    apply(restore)
+    apply({**grant, "new": None})
+    assert ask(restore) == []
+
+
+def test_only_a_superuser_learns_which_users_exist(rest: Rest) -> None:
+    User.objects.create(username="lou")
+    apply(change("", "grant", ["admin"], role="owner"))
+
+    def list_effects(grantee: str, role: str = "admin") -> list[Any]:
+        return preview(change("", "grant", ["read"], role=grantee), role=role)["changes"][0]["effects"]
+
+    [typo], [bare] = list_effects("user:luo"), list_effects("lou")
+    assert (typo["harmful"], bare["harmful"]) == (True, False)
+    assert "the closest name is lou" in typo["description"]
+    assert "user:lou" in bare["description"]
+
+    assert list_effects("user:lou") == list_effects("user:oidc:service") == []
+    assert list_effects("user:luo", "owner") == list_effects("lou", "owner") == []
