@@ -31,7 +31,14 @@ def review_pause(warnings: Sequence[rest.PauseWarning | rest.WritePauseWarning])
     """Ask on a terminal before a colleague's pause is shortened. Return the other warnings."""
     shortened = [warning["message"] for warning in warnings if warning["code"] == "shortens_pause"]
     warn_and_confirm(shortened, "Shorten it?")
-    return [warning["message"] for warning in warnings if warning["code"] != "shortens_pause"]
+
+    others = []
+    for warning in warnings:
+        if warning["code"] == "longer_pause":
+            others.append(f"{warning['message']} To change it, pass --replace.")
+        elif warning["code"] != "shortens_pause":
+            others.append(warning["message"])
+    return others
 
 
 def review_resume(output: Output, resume: Callable[..., rest.ResumePreview | None], *, preview: bool) -> None:
