@@ -15,7 +15,7 @@ from launch.processes.process import LaunchError
 from launch.supervisor import Report
 from scalable.management.commands.prepare import LOGIN_LINK_SECONDS, PASSWORD_FILE, SUPERUSER
 from scalable.utils.files import write_private_file
-from webui import vendor
+from webui import bundle, vendor
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -102,7 +102,7 @@ def run_command(run: Callable[[Sequence[str]], int], argv: Sequence[str]) -> int
     try:
         if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # Undo the change made in __main__.
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        vendor.install()
+        bundle.install()
         return run(argv)
     except (LaunchError, vendor.InstallError) as error:
         print(f"error: {error}", file=sys.stderr)

@@ -26,7 +26,7 @@ from launch.programs import CHANNEL
 from tools.go import GO_PACKAGE
 from tools.interface import OASDIFF
 from tools.lock import BEAM_SOURCE, LOCKS, ROOT, compile_requirements
-from webui import vendor
+from webui import bundle, vendor
 
 TIMEOUT_SECONDS = 300
 NPM_PROJECTS = ("locks/openapi-typescript", "locks/typescript", "tests/support/oidc")
@@ -72,6 +72,7 @@ def _list_python_pins() -> Iterator[Pin]:
 
 def _list_npm_pins() -> Iterator[Pin]:
     yield from (Pin("npm", package.name, package.version) for package in vendor.PACKAGES)
+    yield Pin("npm", "esbuild", bundle.ESBUILD_VERSION)
 
     for project in NPM_PROJECTS:
         dependencies = json.loads((ROOT / project / "package.json").read_text())["dependencies"]

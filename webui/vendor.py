@@ -83,9 +83,8 @@ def _is_installed(package: Package) -> bool:
 def install() -> None:
     """Download and verify the missing packages. Raise InstallError if that fails."""
     for package in missing_packages():
-        sys.stderr.write(f"[setup] downloading {package.name} {package.version} for the console\n")
         try:
-            _unpack(package, _download(package))
+            _unpack(package)
             _remove_unlisted_files(package)
         except OSError as error:
             raise InstallError(
@@ -93,8 +92,11 @@ def install() -> None:
             ) from error
 
 
-def _download(package: Package) -> bytes:
-    url = f"{_registry().rstrip('/')}/{package.name}/-/{package.name}-{package.version}.tgz"
+def open_archive(package: Package) -> tarfile.TarFile:
+    """Download a package and verify its hash. Raise InstallError if that fails."""
+    sys.stderr.write(f"[setup] downloading {package.name} {package.version} for the console\n")
+    unscoped_name = package.name.rpartition("/")[2]
+    url = f"{_registry().rstrip('/')}/{package.name}/-/{unscoped_name}-{package.version}.tgz"
     try:
         with urlopen(url, timeout=TIMEOUT_SECONDS) as response:
             content: bytes = response.read(MAX_ARCHIVE_BYTES)
@@ -104,7 +106,13 @@ def _download(package: Package) -> bytes:
     digest = base64.b64encode(hashlib.sha512(content).digest()).decode()
     if f"sha512-{digest}" != package.integrity:
         raise InstallError(f"{url} does not match its pinned hash", NETWORK_HINT)
-    return content
+    return tarfile.open(fileobj=io.BytesIO(content))
+
+
+def read_member(archive: tarfile.TarFile, name: str) -> bytes:
+    member = archive.extractfile(f"package/{name}")
+    assert member is not None
+    return member.read()
 
 
 def _registry() -> str:
@@ -118,12 +126,10 @@ def _registry() -> str:
     return str(urls[-1]) if urls else DEFAULT_REGISTRY
 
 
-def _unpack(package: Package, content: bytes) -> None:
-    with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+def _unpack(package: Package) -> None:
+    with open_archive(package) as archive:
         for name in package.files:
-            member = archive.extractfile(f"package/{name}")
-            assert member is not None
-            _write(DIRECTORY / package.name / name, member.read())
+            _write(DIRECTORY / package.name / name, read_member(archive, name))
     _write(DIRECTORY / package.name / "INTEGRITY", package.integrity.encode())
 
 

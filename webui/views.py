@@ -68,7 +68,7 @@ def page_view(page: Page, *, directory: str = "pages") -> View:
             context |= {"reason": refusal["reason"], "hint_parts": str(refusal["hint"]).split("`")}
             return render(request, "webui/topic/refused.html", context)
 
-        context["module"] = f"webui/js/{directory}/{shown.slug}.js"
+        context["module"] = shown.slug
         return render(request, f"webui/{directory}/{shown.slug}.html", context)
 
     return view

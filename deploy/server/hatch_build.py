@@ -25,7 +25,7 @@ REPOSITORY_COMMANDS = (
 
 class ServerFiles(BuildHookInterface):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        subprocess.run([sys.executable, "-m", "webui.vendor"], cwd=ROOT, check=True)
+        subprocess.run([sys.executable, "-m", "webui.bundle"], cwd=ROOT, check=True)
         client = tomllib.loads((ROOT / "pyproject.toml").read_text())
         client_paths = client["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
         launcher = [path for path in (ROOT / "launch").iterdir() if path.name not in REPOSITORY_COMMANDS]

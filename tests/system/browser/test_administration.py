@@ -20,7 +20,7 @@ HOSTILE_NAME = "<img src=x onerror=alert(1)> é?#%"
 ORDERS = "scalable/public/default/orders"
 MESSAGES = [{"key": f"customer-{number}", "value": "x" * 1000} for number in range(50)]
 START_POLL = """async () => {
-  const api = await import(new URL("../kit/api.js", document.querySelector("script[type=module]").src));
+  const { api } = (await import(document.getElementById("bundle").src)).kit;
   window.poll = api.exchange({ path: "identity" }).then((response) => response.status);
 }"""
 

@@ -6,7 +6,7 @@ from playwright.async_api import expect
 from tests.support.console import Console
 
 MOUNT = """async () => {
-  const kit = await import(new URL("../kit/index.js", document.querySelector("script[type=module]").src));
+  const { kit } = await import(document.getElementById("bundle").src);
   const { h, format } = kit;
   const [chart, table] = [h("div", { class: "card" }), h("div", { class: "card", id: "sample" })];
   const range = kit.timeRange();
@@ -27,7 +27,7 @@ MOUNT = """async () => {
   await kit.timeChart(chart, { label: "Rate" }).update([{ label: "In", points }], range);
 }"""
 CLOSE_DIALOG = """async () => {
-  const kit = await import(new URL("../kit/index.js", document.querySelector("script[type=module]").src));
+  const { kit } = await import(document.getElementById("bundle").src);
   const dialog = kit.openDialog({ title: "Progress", content: "Done." });
   const closeEvent = new Promise((resolve) => dialog.addEventListener("close", resolve));
   dialog.close();

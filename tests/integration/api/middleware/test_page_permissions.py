@@ -116,7 +116,7 @@ def test_links_of_a_page_keep_the_scope(admin_client: Client, scope: list[str]) 
 
 
 def test_static_files_are_cached_only_under_their_own_fingerprint(admin_client: Client) -> None:
-    script = re.findall(r'src="(/static/webui-\w+/js/pages/topics.js)"', admin_client.get("/topics").text)[0]
+    script = re.findall(r'src="(/static/webui-\w+/built/console.js)"', admin_client.get("/topics").text)[0]
     current = admin_client.get(script)
     other_version = admin_client.get(re.sub(r"webui-\w+", "webui-0123456789ab", script))
     assert "immutable" in current["Cache-Control"]
