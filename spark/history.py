@@ -26,7 +26,7 @@ import pyarrow.parquet as pq
 from py4j.protocol import Py4JJavaError
 from pyarrow import fs
 from pyspark.errors import PySparkException
-from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sf
 
 from scalable.domain.jobs import MAX_UTC_OFFSET, history_zone
@@ -209,6 +209,13 @@ def recorded_files(location: str, *, first: date, last: date) -> RecordedFiles:
     return RecordedFiles(checked.readable, tuple(sorted(unreadable)))
 
 
+def recorded_bytes(location: str, *, first: date, last: date) -> int:
+    """Return the size of the files from day `first` to day `last` inclusive."""
+    files, directory = resolve_location(location)
+    days = [path for day, path in list_days(files, directory) if first <= day <= last]
+    return sum(size for path in days for size in parquet_sizes(files, path).values())
+
+
 def _list_files(location: str, first: date, last: date) -> list[str]:
     files, directory = resolve_location(location)
     days = [path for day, path in sorted(list_days(files, directory)) if first <= day <= last]
@@ -265,9 +272,14 @@ def check_files(
 
 def parquet_files(files: fs.FileSystem, directory: str) -> list[str]:
     """List a directory's Parquet files, excluding temporary and hidden ones."""
+    return sorted(parquet_sizes(files, directory))
+
+
+def parquet_sizes(files: fs.FileSystem, directory: str) -> dict[str, int]:
+    """Return the bytes of each of the `parquet_files`."""
     infos = files.get_file_info(fs.FileSelector(directory))
     visible = (info for info in infos if info.is_file and not info.base_name.startswith(("_", ".")))
-    return sorted(info.path for info in visible if info.base_name.endswith(".parquet"))
+    return {info.path: info.size for info in visible if info.base_name.endswith(".parquet")}
 
 
 def _passes(files: fs.FileSystem, path: str, check: Callable[[pq.ParquetFile], bool]) -> bool:
@@ -317,13 +329,13 @@ def read_recorded(
     recorded: RecordedFiles,
     *,
     columns: Collection[str] = ARRAY_COLUMNS,
-    topics: Sequence[str] | None = None,
+    incarnations: Sequence[int] | None = None,
     keep_duplicates: bool = False,
 ) -> DataFrame:
     """Load the readable files, dropping invalid and duplicate rows.
 
-    Those of the ARRAY_COLUMNS that are not in `columns` are neither read nor checked. `topics` selects rows
-    before the costly search for duplicates. A compacted day is sorted by topic, so Spark can also skip pages.
+    Those of the ARRAY_COLUMNS that are not in `columns` are neither read nor checked. `incarnations` selects
+    rows before the costly search for duplicates. In a compacted day, Spark can skip the other topics' pages.
     """
     unused = [name for name in ARRAY_COLUMNS if name not in columns]
     if not recorded.readable:
@@ -337,8 +349,8 @@ def read_recorded(
 
     def read(names: Sequence[str]) -> DataFrame:
         rows = reader.parquet(*(escape_glob(f"{location}/{name}") for name in names))
-        if topics is not None:
-            rows = rows.where(sf.col("topic").isin(list(topics)))
+        if incarnations is not None:
+            rows = rows.where(sf.col("incarnation").isin(list(incarnations)))
         return rows.drop(*unused).where(is_valid)
 
     compacted, others = _separate_compacted(recorded.readable)
@@ -407,7 +419,10 @@ def _in_range(number: Column) -> Column:
 
 
 def _all_in_range(numbers: Column) -> Column:
-    return sf.forall(numbers, lambda number: sf.coalesce(_in_range(number), sf.lit(False)))
+    # Spark generates no code for `forall`. `array_contains` is null if it finds only a null.
+    has_no_null = ~sf.array_contains(numbers, -1)
+    is_bounded = (sf.array_min(numbers) >= 0) & (sf.array_max(numbers) <= MAX_MEASUREMENT)
+    return (sf.size(numbers) == 0) | (is_bounded & has_no_null)
 
 
 def _null_or(column: Column, check: Callable[[Column], Column]) -> Column:
@@ -425,8 +440,15 @@ def in_namespace(rows: DataFrame, namespace: str) -> DataFrame:
 
 
 def deduplicate(rows: DataFrame) -> DataFrame:
-    """Keep one row per segment and minute: the longest observed, then the one with the highest rates."""
-    keys = ("incarnation", "segment_id", "minute_ms")
-    rank = sf.struct("observed_ms", "msg_rate_in", "msg_rate_out")
-    best = rows.groupBy(*keys).agg(sf.max_by(sf.struct(*rows.columns), rank).alias("row"))
-    return best.select("row.*")
+    """Keep one row per segment and minute: the longest observed, then the one with the highest rates.
+
+    This sorts each partition by topic and time. Rows that are partitioned by segment need no shuffle for it.
+    """
+    # Spark sorts by the first column alone as far as it can, and compares whole rows only for equal values.
+    minute = sf.pmod(sf.floor(sf.col("minute_ms") / 60_000), 2**12)
+    order = sf.shiftleft("incarnation", 12) + minute
+
+    same_minute = Window.partitionBy("order", "incarnation", "segment_id", "minute_ms")
+    best_first = same_minute.orderBy(*map(sf.desc, ("observed_ms", "msg_rate_in", "msg_rate_out")))
+    ranked = rows.withColumn("order", order).withColumn("rank", sf.row_number().over(best_first))
+    return ranked.where(sf.col("rank") == 1).drop("order", "rank")

@@ -29,7 +29,8 @@ LOOPBACK = "127.0.0.1"
 
 # For short jobs and micro-batches, the optimizing compiler and a concurrent collector cost more CPU than they
 # save. Without that compiler, the JVM shrinks its code cache to 48 MB, which the load reporter would fill.
-_SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC"
+# With its default metaspace, it collects the whole heap five times while it loads Spark's classes.
+_SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC -XX:MetaspaceSize=256m"
 _EXECUTOR_LOGGING = f"-Dlog4j2.configurationFile={(ROOT / 'spark' / 'executor-log4j2.properties').as_uri()}"
 _DEFAULTS = {
     "spark.driver.extraJavaOptions": _SMALL_JVM,
@@ -38,6 +39,11 @@ _DEFAULTS = {
     "spark.executorEnv.PYTHONPATH": str(ROOT),
     # The jobs add no artifacts. With isolation, each query compiles its code and starts its workers again.
     "spark.sql.artifact.isolation.enabled": "false",
+    # The driver has listed the files already. Above this number, Spark would run a task to list each again.
+    "spark.sql.sources.parallelPartitionDiscovery.threshold": "1000000",
+    # Otherwise, PySpark sends the caller's line to the JVM with each column, and Spark describes every plan.
+    "spark.python.sql.dataFrameDebugging.enabled": "false",
+    "spark.sql.ui.explainMode": "simple",
     # Spark's web UI has no authentication, and its progress bar would garble the log.
     "spark.ui.enabled": "false",
     "spark.ui.showConsoleProgress": "false",

@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping
+from datetime import date, timedelta
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -223,7 +224,13 @@ def build_arguments(job: JobRecord) -> list[str]:
 
     if job.kind is JobKind.DAILY_REPORT:
         path = directory / "policies.json"
-        path.write_bytes(msgspec.json.encode(advice.export_policies()))
+        # The job must report on the day of these thresholds, even if midnight passes before it starts.
+        day = daily.today() - timedelta(days=1)
+        if "day" in job.options:
+            day = date.fromisoformat(job.options["day"])
+        else:
+            arguments.append(f"--day={day}")
+        path.write_bytes(msgspec.json.encode(advice.export_policies(day)))
         arguments.append(f"--policies={path}")
 
     arguments += [f"--profile={name}" for name in job.options.get("profiles", ())]

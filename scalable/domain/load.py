@@ -549,10 +549,35 @@ def compare_with_thresholds(
     return min(max(ratios), MAX_LOAD_RATIO)
 
 
+class Stretch(NamedTuple):
+    """A segment's mean rates, in the order of METRICS, in the part of a time step in which it was active."""
+
+    rates: Sequence[float]
+    duration_ms: int
+
+
+def rates_of_a_minute(own: Stretch, adjacent: Stretch | None) -> Sequence[float]:
+    """Return a step's rates, measured over at least a minute.
+
+    One batch in a segment's first 50 ms is no overload, and a segment that is split in a minute's second
+    second has not cooled down. The segment's adjacent step therefore supplies the rest of the minute.
+    """
+    if own.duration_ms >= MINUTE_MS:
+        return own.rates
+
+    other = adjacent or Stretch(own.rates, 0)
+    borrowed_ms = min(MINUTE_MS - own.duration_ms, other.duration_ms)
+    return [
+        (rate * own.duration_ms + other_rate * borrowed_ms) / MINUTE_MS
+        for rate, other_rate in zip(own.rates, other.rates, strict=True)
+    ]
+
+
 class Cell(NamedTuple):
-    """A segment's highest ratio of a rate to its split threshold, and its histogram of incoming messages."""
+    """A segment's highest ratio of a rate to its split threshold, and its incoming rate and histogram."""
 
     ratio: float | None
+    msg_rate_in: float
     histogram: Sequence[float]
 
 
@@ -602,7 +627,7 @@ def _combine(segments: Sequence[SegmentHistory], steps: int) -> Row:
     for segment in segments:
         for step, cell in segment.cells.items():
             if cell.ratio is None:
-                rates[step] = max(sum(cell.histogram), rates.get(step, 0.0))
+                rates[step] = max(cell.msg_rate_in, rates.get(step, 0.0))
             else:
                 ratios[step] = max(cell.ratio, ratios.get(step, cell.ratio))
 
@@ -629,7 +654,7 @@ def _divide(segment: SegmentHistory, steps: int) -> Iterator[Row]:
         shares = [estimate_share(part, segment.hash_range, cell.histogram) for part in parts]
         busiest = max(shares)
         if cell.ratio is None:
-            rates[step] = [sum(cell.histogram) * share / busiest for share in shares]
+            rates[step] = [cell.msg_rate_in * share / busiest for share in shares]
         else:
             ratios[step] = [cell.ratio * share / busiest for share in shares]
 

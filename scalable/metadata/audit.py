@@ -145,10 +145,12 @@ def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRec
 
 
 def list_changes(
-    targets: Collection[str], actions: Collection[str], *, from_ms: int, limit: int
+    targets: Collection[str] | None, actions: Collection[str], *, from_ms: int, limit: int
 ) -> list[AuditRecord]:
-    """Return the successful actions on exactly these targets since a time, newest first."""
-    rows = AuditEvent.objects.filter(target__in=targets, action__in=actions, outcome="done")
+    """Return the successful actions on exactly these targets, or on any, since a time, newest first."""
+    rows = AuditEvent.objects.filter(action__in=actions, outcome="done")
+    if targets is not None:
+        rows = rows.filter(target__in=targets)
     return [_to_record(row) for row in rows.filter(at__gte=to_datetime(from_ms)).order_by("-id")[:limit]]
 
 

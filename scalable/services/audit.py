@@ -128,11 +128,14 @@ def list_events(*, wanted: AuditFilter, limit: int, offset: int = 0) -> list[Aud
     return [replace(event, actor_name=names.get(event.actor)) for event in events]
 
 
+def retention() -> timedelta:
+    return max(timedelta(days=settings.SCALABLE_AUDIT_RETENTION_DAYS), MIN_RETENTION)
+
+
 def delete_expired() -> int:
     """Delete one batch of events past their retention (at least 30 days) and return the count."""
-    retention = max(timedelta(days=settings.SCALABLE_AUDIT_RETENTION_DAYS), MIN_RETENTION)
     with transaction.atomic():
-        return audit_metadata.delete_expired(before=database_now() - retention, limit=DELETE_BATCH_SIZE)
+        return audit_metadata.delete_expired(before=database_now() - retention(), limit=DELETE_BATCH_SIZE)
 
 
 # Budgets

@@ -1,4 +1,4 @@
-"""Compact each finished day of the load history into one Parquet file, or into a few if the day is large.
+"""Compact each finished day of the load history into one Parquet file, or into several if the day is large.
 
 The job is safe to kill or rerun. It writes the new files before it deletes the old ones, and readers ignore
 duplicate rows.
@@ -20,13 +20,16 @@ from pyspark.sql import SparkSession
 
 from scalable.locations import resolve_location
 from spark.batch.runner import Result, day_argument, days_ago, job_parser, run_job
+from spark.batch.sizing import SMALL_BYTES, count_cores, fitted
 from spark.errors import summarize_error
 from spark.history import (
     RecordedFiles,
     check_files,
+    deduplicate,
     is_one_compaction,
     list_days,
     parquet_files,
+    parquet_sizes,
     read_recorded,
     skip_corrupt_files,
 )
@@ -34,8 +37,13 @@ from spark.history import (
 logger = logging.getLogger("spark.batch.compact")
 
 BYTES_PER_FILE = 512 * 1024 * 1024
-"""One task sorts and writes this much of the input, which is a few million rows."""
+"""One task sorts and writes at most this much of the input, which is a few million rows."""
 _SCRATCH = "_compacting"
+_PARQUET_OPTIONS = {
+    "compression": "zstd",
+    # Measured rates hardly repeat, so a dictionary of them would be built and then thrown away.
+    **{f"parquet.enable.dictionary#{name}.list.element": "false" for name in ("mean", "max")},
+}
 
 
 def compact(session: SparkSession, location: str, *, before: date) -> Result:
@@ -91,16 +99,18 @@ def _merge(
         return recorded
 
     sources = [f"{path}/{name.rpartition('/')[2]}" for name in recorded.readable]
-    size_bytes = sum(info.size for info in files.get_file_info(sources))
-    file_count = math.ceil(size_bytes / BYTES_PER_FILE)
+    sizes = parquet_sizes(files, path)
+    size_bytes = sum(sizes.get(source, 0) for source in sources)
+    file_count = _count_files(size_bytes, cores=count_cores(session))
 
-    rows = read_recorded(session, location, recorded).drop("day")
+    rows = read_recorded(session, location, recorded, keep_duplicates=True).drop("day")
     divided = (
         rows.repartition(file_count, "incarnation", "segment_id") if file_count > 1 else rows.coalesce(1)
     )
-    ordered = divided.sortWithinPartitions("topic", "minute_ms", "segment_id")
     scratch = f"{path.rpartition('/')[2]}/{_SCRATCH}"
-    ordered.write.mode("overwrite").option("compression", "zstd").parquet(f"{location}/{scratch}")
+    with fitted(session, is_small=size_bytes <= SMALL_BYTES):
+        writer = deduplicate(divided).write.mode("overwrite").options(**_PARQUET_OPTIONS)
+        writer.parquet(f"{location}/{scratch}")
 
     for compacted in parquet_files(files, f"{path}/{_SCRATCH}"):
         files.move(compacted, f"{path}/compacted-{compacted.rpartition('/')[2]}")
@@ -108,6 +118,12 @@ def _merge(
         files.delete_file(source)
     files.delete_dir(f"{path}/{_SCRATCH}")
     return recorded
+
+
+def _count_files(size_bytes: int, *, cores: int) -> int:
+    """Give each core the same number of files to sort and write, unless the day is small."""
+    busy_cores = min(cores, math.ceil(size_bytes / SMALL_BYTES))
+    return busy_cores * math.ceil(size_bytes / busy_cores / BYTES_PER_FILE)
 
 
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:

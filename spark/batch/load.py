@@ -1,54 +1,81 @@
 """Measure the recorded rates against each topic's own split thresholds."""
 
+from collections.abc import Mapping, Sequence
+
 import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as sf
 
 from scalable.domain.autoscale.policy import resolve
-from scalable.domain.load import MINUTE_MS
+from scalable.domain.load import MINUTE_MS, ThresholdPeriod
 from scalable.domain.reports.advice import PolicyExport
 from spark.history import MAX_MEASUREMENT, RATE_COLUMNS
 
 DEFAULT_THRESHOLDS = tuple(resolve().policy.split_thresholds.values())
 LIMITS = tuple(f"{name}_threshold" for name in RATE_COLUMNS)
 TOPIC = ("topic", "incarnation")
+_END_OF_TIME_MS = 2**62
+_PERIOD_SCHEMA = pa.schema(
+    [
+        *((name, pa.int64()) for name in ("period_incarnation", "period_from_ms", "period_to_ms")),
+        *((name, pa.float64()) for name in LIMITS),
+    ]
+)
 
 
-def with_load(rows: DataFrame, export: PolicyExport, *, in_force: bool = False) -> DataFrame:
-    """Add the topic's split thresholds as LIMITS, and the segment's `load`.
+def with_load(rows: DataFrame, export: PolicyExport) -> DataFrame:
+    """Add the split thresholds at the end of each minute as LIMITS, and the segment's `load` in that minute.
 
-    With `in_force`, a topic that an attached cluster scales gets Pulsar's thresholds instead of its policy's.
+    All are null where the thresholds are unknown.
     """
-    thresholds: dict[int, list[float]] = {}
+    if export.past_thresholds is None:
+        return with_present_load(rows, export)
+    return _add_load(_join_thresholds(rows, export.past_thresholds))
+
+
+def with_present_load(rows: DataFrame, export: PolicyExport) -> DataFrame:
+    """Like `with_load`, under the present policies. A topic without one gets the default thresholds."""
+    periods: dict[int, list[ThresholdPeriod]] = {}
     for group in export.groups:
-        values = list(resolve(group.policy).policy.split_thresholds.values())
-        thresholds.update((topic.incarnation, values) for topic in group.topics)
-    if in_force:
-        thresholds |= export.pulsar_thresholds
+        always = [ThresholdPeriod(0, tuple(resolve(group.policy).policy.split_thresholds.values()))]
+        periods.update((topic.incarnation, always) for topic in group.topics)
 
-    table = pa.table(
-        {
-            "incarnation": pa.array(list(thresholds), pa.int64()),
-            "thresholds": pa.array(list(thresholds.values()), pa.list_(pa.float64())),
-        }
-    )
-    joined = rows.join(sf.broadcast(rows.sparkSession.createDataFrame(table)), "incarnation", "left")
-    limits = {name: _threshold(index) for index, name in enumerate(LIMITS)}
-    return joined.withColumns(limits).drop("thresholds").withColumn("load", _highest_ratio())
+    defaults = dict(zip(LIMITS, DEFAULT_THRESHOLDS, strict=True))
+    return _add_load(_join_thresholds(rows, periods).fillna({**defaults}))
 
 
-def _threshold(index: int) -> Column:
-    return sf.coalesce(sf.col("thresholds")[index], sf.lit(DEFAULT_THRESHOLDS[index]))
+def _join_thresholds(rows: DataFrame, by_incarnation: Mapping[int, Sequence[ThresholdPeriod]]) -> DataFrame:
+    records = []
+    for incarnation, periods in by_incarnation.items():
+        ends_ms = [*(period.from_ms for period in periods[1:]), _END_OF_TIME_MS]
+        for period, end_ms in zip(periods, ends_ms, strict=False):
+            values = (incarnation, period.from_ms, end_ms, *map(_clamp, period.thresholds))
+            records.append(dict(zip(_PERIOD_SCHEMA.names, values, strict=True)))
+    table = rows.sparkSession.createDataFrame(pa.Table.from_pylist(records, _PERIOD_SCHEMA))
+
+    last_ms = sf.col("minute_ms") + (MINUTE_MS - 1)
+    is_in_period = (last_ms >= sf.col("period_from_ms")) & (last_ms < sf.col("period_to_ms"))
+    is_of_topic = sf.col("incarnation") == sf.col("period_incarnation")
+    return rows.join(sf.broadcast(table), is_of_topic & is_in_period, "left")
+
+
+def _clamp(threshold: float) -> float:
+    """Keep one tenant's extreme policy from overflowing the numbers, which would fail the whole report."""
+    return min(max(threshold, 1 / MAX_MEASUREMENT), MAX_MEASUREMENT)
+
+
+def _add_load(rows: DataFrame) -> DataFrame:
+    # The rates are those of the observed time, which for a new segment can be milliseconds.
+    return rows.withColumn("load", _highest_ratio() * observed_share())
+
+
+def observed_share() -> Column:
+    return sf.col("observed_ms") / MINUTE_MS
 
 
 def _highest_ratio() -> Column:
     pairs = zip(RATE_COLUMNS, LIMITS, strict=True)
-    return sf.greatest(*(sf.col(rate) / _clamp(limit) for rate, limit in pairs))
-
-
-def _clamp(threshold: str) -> Column:
-    """Keep one tenant's extreme policy from overflowing the numbers, which would fail the whole report."""
-    return sf.least(sf.greatest(threshold, sf.lit(1 / MAX_MEASUREMENT)), sf.lit(MAX_MEASUREMENT))
+    return sf.greatest(*(sf.col(rate) / sf.col(limit) for rate, limit in pairs))
 
 
 def topic_minutes(rows: DataFrame, *extra: Column) -> DataFrame:
@@ -60,14 +87,13 @@ def topic_minutes(rows: DataFrame, *extra: Column) -> DataFrame:
     If more segments have samples than were active, the layout was changing. A parent and its children then
     each carried the same keys for a part of the minute, so the skew is unknown.
     """
-    share = sf.col("observed_ms") / MINUTE_MS
+    share = observed_share()
     rate = sf.col("msg_rate_in")
     segments = sf.col("segments")
     demand = _highest_ratio()
     minutes = rows.groupBy(*TOPIC, "minute_ms").agg(
         *(sf.sum(sf.col(name) * share).alias(name) for name in RATE_COLUMNS),
         *(sf.max(name).alias(name) for name in ("load", *LIMITS)),
-        sf.max(sf.when(sf.col("load") > 1, share).otherwise(0)).alias("overloaded"),
         sf.max(rate * share).alias("largest"),
         sf.coalesce(sf.max("active_segments"), sf.count("*")).alias("segments"),
         sf.count("*").alias("sampled"),
@@ -76,9 +102,10 @@ def topic_minutes(rows: DataFrame, *extra: Column) -> DataFrame:
 
     is_changing = sf.col("sampled") > segments
     skew = sf.greatest(sf.col("largest") * segments / rate, sf.lit(1.0))  # Rounding can give less.
-    segment_rate = sf.when((rate > 0) & (demand > 0), rate / demand).otherwise(_clamp(LIMITS[0]))
+    segment_rate = sf.when((rate > 0) & (demand > 0), rate / demand).otherwise(sf.col(LIMITS[0]))
     return minutes.withColumns(
         {
+            "overloaded": sf.when(sf.col("load") > 1, 1.0).otherwise(0.0),
             "demand": demand,
             "capacity": segments * segment_rate,
             "skew": sf.when((rate > 0) & ~is_changing, skew),

@@ -26,7 +26,6 @@ from scalable.domain.strict_json import load_shallow_json
 from scalable.replay.studies import RULES, replay
 from scalable.replay.traces import KeyDistribution, ReplayConfig, Series, from_histograms
 from spark.batch.runner import (
-    TASKS_PER_CORE,
     Result,
     add_into_option,
     check_namespace,
@@ -36,11 +35,13 @@ from spark.batch.runner import (
     run_job,
     write_csv,
 )
+from spark.batch.sizing import SMALL_BYTES, TASKS_PER_CORE, count_cores, fitted
 from spark.history import (
     RecordedFiles,
     describe_last_day,
     in_namespace,
     read_recorded,
+    recorded_bytes,
     recorded_files,
     skip_corrupt_files,
 )
@@ -105,7 +106,7 @@ def replay_topics(rows: DataFrame, candidates: Sequence[Candidate], setup: Repla
     The partition count is explicit. Adaptive execution would otherwise merge the small groups into one
     task and run the replays serially.
     """
-    tasks = rows.sparkSession.sparkContext.defaultParallelism * TASKS_PER_CORE
+    tasks = count_cores(rows.sparkSession) * TASKS_PER_CORE
 
     def replay_group(minutes: pa.Table, ranges: pa.Table) -> pa.Table:
         return replay_topic(minutes, ranges, candidates=candidates, setup=setup)
@@ -200,13 +201,16 @@ def compare(results: DataFrame) -> DataFrame:
 
 def run(session: SparkSession, options: argparse.Namespace) -> Result:
     """Replay the selected days and write the results, replacing earlier results for those days."""
-    recorded = recorded_files(options.history, first=options.day, last=options.last_day or options.day)
-    return skip_corrupt_files(options.history, recorded, partial(_run, session, options))
+    days = {"first": options.day, "last": options.last_day or options.day}
+    recorded = recorded_files(options.history, **days)
+    with fitted(session, is_small=recorded_bytes(options.history, **days) <= SMALL_BYTES):
+        return skip_corrupt_files(options.history, recorded, partial(_run, session, options))
 
 
 def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
     last_day = options.last_day or options.day
-    rows = in_namespace(read_recorded(session, options.history, recorded), options.namespace)
+    history = read_recorded(session, options.history, recorded, columns=["mean"])
+    rows = in_namespace(history, options.namespace)
     rows = rows.select(*_INPUT_COLUMNS).cache()  # Read twice.
 
     candidates = build_candidates(options.profile or RULES, options.policy)

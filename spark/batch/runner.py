@@ -44,10 +44,13 @@ STOP_TIMEOUT_SECONDS = 5.0
 """Time that a cancelled job waits for Spark to stop. The JVM exits with this process anyway."""
 EXIT_TIMEOUT_SECONDS = 3 * STOP_TIMEOUT_SECONDS
 """Deadline for exiting after a signal, in case a library callback swallows `Cancelled`."""
-TASKS_PER_CORE = 4
 MAX_CORES = 2
 """Without a limit, a job takes all free cores of a standalone cluster, and a reporter cannot start."""
-_SHUFFLE_PARTITIONS = "spark.sql.shuffle.partitions"
+_DEFAULTS = {
+    "spark.cores.max": str(MAX_CORES),
+    # By default a small file counts as 4 MB, so that a day of 1,440 files gets 45 tasks.
+    "spark.sql.files.openCostInBytes": "256k",
+}
 Result = dict[str, Any]
 
 
@@ -187,7 +190,7 @@ def _run(
                 master=options.master,
                 directory=directory,
                 storage=options.storage,
-                defaults={"spark.cores.max": str(MAX_CORES)},
+                defaults=_DEFAULTS,
                 configuration=dict(setting.split("=", 1) for setting in options.conf),
             )
         )
@@ -229,10 +232,6 @@ def _start_session(make: Callable[[], SparkSession]) -> SparkSession:
 
 def _work(session: SparkSession, status_file: StatusFile, work: Callable[[SparkSession], Result]) -> Result:
     try:
-        context = session.sparkContext
-        if not context.getConf().contains(_SHUFFLE_PARTITIONS):
-            session.conf.set(_SHUFFLE_PARTITIONS, str(context.defaultParallelism * TASKS_PER_CORE))
-
         with status_file.tracking(session):
             return work(session)
     except Cancelled:
@@ -286,6 +285,7 @@ class StatusFile:
         self._status: dict[str, Any] = {"job": name, "pid": os.getpid(), "startedAtMs": _now_ms()}
 
         self._context: SparkContext | None = None
+        self._finished_jobs: dict[int, list[int]] = {}
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._poll_loop, daemon=True)
         self._write("STARTING")
@@ -317,7 +317,7 @@ class StatusFile:
     def _poll(self) -> None:
         assert self._context is not None
         with suppress(Py4JError):  # The main thread reports JVM failures.
-            self._status.update(stage_counts(self._context, self.group))
+            self._status.update(stage_counts(self._context, self.group, self._finished_jobs))
         self._write("RUNNING")
 
     def _write(self, state: str) -> bool:
@@ -337,33 +337,36 @@ class StatusFile:
         return not self._write_failed
 
 
-def stage_counts(context: SparkContext, group: str) -> dict[str, dict[str, int]]:
-    """Count the finished and total stages and tasks of a job group. Skipped stages count as finished.
+def stage_counts(
+    context: SparkContext, group: str, finished_jobs: dict[int, list[int]] | None = None
+) -> dict[str, dict[str, int]]:
+    """Count the finished and total stages and tasks of a job group, without the stages that Spark skips.
 
-    Spark counts a task twice if it reruns it after losing an executor, so the count is capped.
+    Each stage costs ten calls to the JVM, so `finished_jobs` remembers the task counts of finished jobs.
     """
+    finished_jobs = {} if finished_jobs is None else finished_jobs
     tracker = context.statusTracker()
-    counts = {"stages": {"done": 0, "total": 0}, "tasks": {"done": 0, "total": 0}}
 
-    for job_id in tracker.getJobIdsForGroup(group):
+    stages = []  # The finished and total tasks of each.
+    for job_id in set(tracker.getJobIdsForGroup(group)) - finished_jobs.keys():
         job = tracker.getJobInfo(job_id)
         if job is None:
             continue
 
-        for stage_id in job.stageIds:
-            stage = tracker.getStageInfo(stage_id)
-            if stage is None:
-                continue
+        # A stage that has not started may yet be skipped.
+        infos = filter(None, map(tracker.getStageInfo, job.stageIds))
+        started = [stage for stage in infos if stage.numCompletedTasks or stage.numActiveTasks]
+        if job.status == "SUCCEEDED":
+            finished_jobs[job_id] = [stage.numTasks for stage in started]
+        else:
+            # Spark counts a task twice if it reruns it after losing an executor.
+            stages += [(min(stage.numCompletedTasks, stage.numTasks), stage.numTasks) for stage in started]
+    stages += [(tasks, tasks) for counts in finished_jobs.values() for tasks in counts]
 
-            succeeded = job.status == "SUCCEEDED"
-            done_tasks = stage.numTasks if succeeded else min(stage.numCompletedTasks, stage.numTasks)
-            counts["tasks"]["total"] += stage.numTasks
-            counts["tasks"]["done"] += done_tasks
-            counts["stages"]["total"] += 1
-            if done_tasks == stage.numTasks:
-                counts["stages"]["done"] += 1
-
-    return counts
+    return {
+        "stages": {"done": sum(done == total for done, total in stages), "total": len(stages)},
+        "tasks": {"done": sum(done for done, _ in stages), "total": sum(total for _, total in stages)},
+    }
 
 
 def _now_ms() -> int:

@@ -13,6 +13,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.reports.advice import Advice, Reason, Replayed, Verdict, identify_policy
 from scalable.domain.reports.daily import TopicDay
 from scalable.metadata import topics
+from scalable.models import Topic
 from scalable.services.jobs import history_location
 from scalable.services.policies import resolve_auto_scale_policy
 from scalable.services.reports import daily
@@ -36,6 +37,14 @@ def create_topic(path: str, **policy: Any) -> int:
     assert Rest().call("PUT", f"{ROOT}/{path}").status_code == 204
     assert Rest().call("POST", f"{ROOT}/{path}/autoScalePolicy", policy).status_code == 204
     return topics.read(TopicName.resolve(path)).incarnation
+
+
+def create_old_topic(path: str, **policy: Any) -> int:
+    """Like `create_topic`, but the audit log has no change, so the policy counts for earlier days too."""
+    assert Rest().call("PUT", f"{ROOT}/{path}").status_code == 204
+    incarnation = topics.read(TopicName.resolve(path)).incarnation
+    Topic.objects.filter(pk=incarnation).update(auto_scale_policy=policy)
+    return incarnation
 
 
 def topic_day(path: str = "public/default/orders", incarnation: int = 1, **fields: Any) -> TopicDay:

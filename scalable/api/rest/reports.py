@@ -14,7 +14,7 @@ from scalable.domain.autoscale.policy import AXES
 from scalable.domain.days import parse_day
 from scalable.domain.errors import InvalidParameter, ReportNotFound
 from scalable.domain.reports.advice import Advice, Replayed
-from scalable.domain.reports.daily import DECIMALS, MAX_PAGE_SIZE, Order, TopicDay
+from scalable.domain.reports.daily import DECIMALS, MAX_PAGE_SIZE, Order, TopicDay, is_load_known
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.reports.daily import Totals
 from scalable.services.reports import advice, daily
@@ -131,14 +131,19 @@ def _serialize_replayed(replayed: Replayed) -> rest.ReplayedPolicy:
 
 
 def _serialize_measures(measured: Totals | TopicDay) -> rest.ReportMeasures:
+    is_known = is_load_known(measured.peak_load, measured.unjudged_minutes)
     return {
         "messages": round(measured.messages),
-        "peakLoad": round(measured.peak_load, DECIMALS),
-        "overloadedMinutes": round(measured.overloaded_minutes, DECIMALS),
+        "bytesIn": None if measured.bytes_in is None else round(measured.bytes_in),
+        "bytesOut": None if measured.bytes_out is None else round(measured.bytes_out),
+        "peakLoad": round(measured.peak_load, DECIMALS) if is_known else None,
+        "overloadedMinutes": round(measured.overloaded_minutes, DECIMALS) if is_known else None,
+        "unjudgedMinutes": measured.unjudged_minutes,
     }
 
 
 def _serialize_topic(day: TopicDay, *, is_complete: bool) -> rest.TopicReport:
+    has_thresholds = day.unjudged_minutes < day.minutes
     return {
         "topic": day.topic,
         "complete": is_complete,
@@ -149,7 +154,8 @@ def _serialize_topic(day: TopicDay, *, is_complete: bool) -> rest.TopicReport:
         "skew": None if day.skew is None else round(day.skew, DECIMALS),
         "fewestSegments": day.fewest_segments,
         "mostSegments": day.most_segments,
-        "splitThresholds": dict(zip(AXES, day.thresholds, strict=True)),
+        "splitThresholds": dict(zip(AXES, day.thresholds, strict=True)) if has_thresholds else {},
+        "thresholdsChanged": day.thresholds_changed,
         "keys": [
             {
                 "key": top_key.key,
@@ -164,9 +170,9 @@ def _serialize_topic(day: TopicDay, *, is_complete: bool) -> rest.TopicReport:
                 "atMs": int(point.at_ms),
                 "meanRate": point.mean_rate,
                 "peakRate": point.peak_rate,
-                "capacity": point.capacity,
+                "capacity": point.capacity if point.judged_minutes else None,
                 "segments": point.segments,
-                "peakLoad": point.peak_load,
+                "peakLoad": point.peak_load if point.judged_minutes else None,
             }
             for point in day.points
         ],

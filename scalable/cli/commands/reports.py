@@ -79,7 +79,10 @@ def topics(
 
     rows = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
     invocation.output.rows(rows, ("topic", *MEASURES), empty=f"No load was recorded on {report_day}.")
-    _warn_if_incomplete(invocation, admin.get_daily_report(report_day, **selection))
+    report = admin.get_daily_report(report_day, **selection)
+    _warn_if_incomplete(invocation, report)
+    if unjudged := report.get("unjudgedMinutes"):
+        invocation.output.warn(f"The load leaves out {unjudged} minutes whose split thresholds are unknown.")
 
 
 @reports.command()
@@ -87,7 +90,7 @@ def topics(
 @day_option
 @with_admin
 def recommendations(invocation: Invocation, admin: Admin, target: Target | None, day: date | None) -> None:
-    """List the policy changes that helped in a replay of the last week's load."""
+    """List the changes to the present policies that helped in a replay of the last week's load."""
     report = admin.get_daily_report(day or _latest_day(admin), **select_topics(target))
     advice = report["recommendations"]
     rows = advice if invocation.output.as_json else [{**row, **_describe_replay(row)} for row in advice]

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import msgspec
 
 from scalable.domain.autoscale.policy import AutoScalePolicy, resolve
-from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
+from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, ThresholdPeriod
 
 ADVICE_FILE = "advice.json"
 """The job's output: one `Verdict` per line."""
@@ -50,16 +50,17 @@ class PolicyGroup(msgspec.Struct, frozen=True):
 
 
 class PolicyExport(msgspec.Struct, frozen=True, kw_only=True):
-    """The topics' policies. `gap_days` are the days of which the load history lacks samples.
+    """The topics' present policies. `gap_days` are the days of which the load history lacks samples.
 
-    `pulsar_thresholds` has, by incarnation, the split thresholds of the topics that Pulsar scales.
+    `past_thresholds` has the split thresholds of the reported day by incarnation, as far as they are known.
+    If it is None, the present policies count for the whole day.
     """
 
     groups: tuple[PolicyGroup, ...] = ()
     gap_days: tuple[date, ...] = ()
     nodes: int = 1
     change_threshold: float = DEFAULT_CHANGE_THRESHOLD
-    pulsar_thresholds: dict[int, list[float]] = {}
+    past_thresholds: dict[int, list[ThresholdPeriod]] | None = None
 
 
 # The job's output

@@ -1,7 +1,9 @@
 """A topic's part of a daily report.
 
-A segment's *load* is the highest ratio of one of its rates to that rate's split threshold. Above 1, the
-segment is overloaded.
+A segment's *load* is the highest ratio of one of its rates in a minute to that rate's split threshold at
+the minute's end. Above 1, the segment is overloaded. A minute whose thresholds are unknown is *unjudged*.
+
+The nodes of version 0.9 read these structures too, so an unknown load is stored as 0 beside a flag.
 """
 
 from typing import Literal
@@ -28,6 +30,8 @@ class Point(msgspec.Struct, array_like=True, frozen=True):
     capacity: float
     segments: float
     peak_load: float
+    judged_minutes: float = 1
+    """Without any, `capacity` and `peak_load` are unknown."""
 
 
 class KeyShare(msgspec.Struct, frozen=True):
@@ -44,9 +48,14 @@ class TopicDay(msgspec.Struct, frozen=True, kw_only=True):
     topic: str
     incarnation: int
     thresholds: tuple[float, ...]
-    """The split thresholds that the loads refer to."""
+    """The split thresholds of the last judged minute."""
+    thresholds_changed: bool = False
     minutes: int
+    unjudged_minutes: int = 0
     messages: float
+    bytes_in: float | None = None
+    bytes_out: float | None = None
+    """The bytes are None in a report of version 0.9 or older."""
     peak_rate: float
     peak_load: float
     skew: float | None = None
@@ -60,3 +69,8 @@ class TopicDay(msgspec.Struct, frozen=True, kw_only=True):
     def is_counted(self) -> bool:
         """Whether `messages` is exact. That of an attached topic is estimated from Pulsar's rates."""
         return not is_attached(TopicName.resolve(self.topic).tenant)
+
+
+def is_load_known(peak_load: float, unjudged_minutes: int) -> bool:
+    """Return whether the peak load and the overload of a topic, or of several, rest on any judged traffic."""
+    return peak_load > 0 or not unjudged_minutes

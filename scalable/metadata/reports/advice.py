@@ -9,7 +9,7 @@ import msgspec
 from django.db.models import QuerySet
 
 from scalable.domain.names import TopicName
-from scalable.domain.reports.advice import ExportedTopic, Verdict
+from scalable.domain.reports.advice import Verdict
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.reports.daily import ROWS_PER_STATEMENT, read_topic_names
 from scalable.models import DailyReport, Node, Topic, TopicVerdict
@@ -24,22 +24,26 @@ class Overrides(NamedTuple):
     namespace: Any
 
 
-def list_topics() -> list[tuple[ExportedTopic, Overrides]]:
+class ListedTopic(NamedTuple):
+    """The fields of a `TopicRecord` that a report needs. They can be read without the topic's layout."""
+
+    name: TopicName
+    incarnation: int
+    segments: int
+    created_at_ms: int
+    auto_scale_policy: Any
+    namespace_policy: Any
+
+
+def list_topics() -> list[ListedTopic]:
     rows = Topic.objects.order_by("pk").values_list(
         *("pk", "namespace__tenant", "namespace__name", "name", "active_segments", "created_at"),
         *("auto_scale_policy", "namespace__auto_scale_policy"),
     )
-
-    topics = []
-    for incarnation, tenant, namespace, name, segments, created_at, own_policy, inherited_policy in rows:
-        topic = ExportedTopic(
-            topic=str(TopicName(tenant, namespace, name)),
-            incarnation=incarnation,
-            segments=segments,
-            created_at_ms=milliseconds(created_at),
-        )
-        topics.append((topic, Overrides(own_policy, inherited_policy)))
-    return topics
+    return [
+        ListedTopic(TopicName(tenant, namespace, name), key, segments, milliseconds(created_at), *overrides)
+        for key, tenant, namespace, name, segments, created_at, *overrides in rows
+    ]
 
 
 def count_nodes() -> int:

@@ -14,7 +14,8 @@ from scalable.models import DailyReport, LoadGap, Topic, TopicReport
 
 ROWS_PER_STATEMENT = 200
 KEPT_GAP_DAYS = 1_000
-_SUMMED = ("messages", "overloaded_minutes")
+_SUMMED = ("messages", "overloaded_minutes", "unjudged_minutes")
+_BYTES = ("bytes_in", "bytes_out")
 _ORDERS: Mapping[Order, str] = {
     "messages": "messages",
     "peakLoad": "peak_load",
@@ -44,6 +45,9 @@ class Totals(NamedTuple):
     peak_load: float = 0
     messages: float = 0
     overloaded_minutes: float = 0
+    unjudged_minutes: int = 0
+    bytes_in: float | None = 0
+    bytes_out: float | None = 0
 
 
 def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
@@ -57,7 +61,7 @@ def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
             report=stored,
             topic_id=day.incarnation,
             content=msgspec.json.encode(day).decode(),
-            **{name: getattr(day, name) for name in ("peak_load", *_SUMMED)},
+            **{name: getattr(day, name) for name in ("peak_load", *_SUMMED, *_BYTES)},
         )
         for day in map(_decode, lines)
         if topic_names.get(day.incarnation) == day.topic
@@ -114,7 +118,8 @@ def add_up(topics: QuerySet[Topic], days: Iterable[date]) -> dict[date, Totals]:
         "topics": Count("pk"),
         "overloaded_topics": Count("pk", filter=Q(overloaded_minutes__gt=0)),
         "peak_load": Max("peak_load"),
-        **{name: Sum(name) for name in _SUMMED},
+        # A report has the bytes of all its topics or of none, so a sum is complete or null.
+        **{name: Sum(name) for name in (*_SUMMED, *_BYTES)},
     }
 
     rows: Any = TopicReport.objects.filter(topic__in=topics, report__in=list(days)).values_list("report")

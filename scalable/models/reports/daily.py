@@ -45,6 +45,9 @@ class TopicReport(models.Model):
     messages = models.FloatField()
     peak_load = models.FloatField()
     overloaded_minutes = models.FloatField()
+    unjudged_minutes = models.IntegerField(db_default=0)
+    bytes_in = models.FloatField(null=True)
+    bytes_out = models.FloatField(null=True)
     content = models.TextField()
 
     def __str__(self) -> str:

@@ -1,5 +1,7 @@
 """Give Spark the topics' policies, and show each caller the advice that still applies to its topics."""
 
+from collections.abc import Sequence
+from datetime import UTC, date, datetime, time, timedelta
 from math import isfinite
 from typing import NamedTuple
 
@@ -8,6 +10,8 @@ from msgspec import structs
 
 from scalable.domain.access import Subject
 from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.jobs import MAX_UTC_OFFSET
+from scalable.domain.load import ThresholdPeriod
 from scalable.domain.reports.advice import (
     Advice,
     ExportedTopic,
@@ -19,11 +23,13 @@ from scalable.domain.reports.advice import (
 )
 from scalable.metadata import attached
 from scalable.metadata.access import TopicSelector
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.reports import advice, daily
-from scalable.metadata.reports.advice import Overrides
+from scalable.metadata.reports.advice import ListedTopic, Overrides
 from scalable.metadata.reports.daily import ReportRecord
 from scalable.services.access import authorization
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
+from scalable.services.policy_history import read_all_policy_periods, to_thresholds
 from scalable.services.reports.daily import list_search_times, may_see_keys
 from scalable.services.reports.keys import KeySearch, is_digest
 
@@ -41,24 +47,50 @@ class Verdicts(NamedTuple):
     outdated: list[str]
 
 
-def export_policies() -> PolicyExport:
-    """Return what the daily report needs to know about the topics."""
+def export_policies(day: date) -> PolicyExport:
+    """Return what the report of a day needs to know about the topics."""
+    topics = advice.list_topics()
+
     by_policy: dict[AutoScalePolicy, list[ExportedTopic]] = {}
-    for topic, overrides in advice.list_topics():
-        policy = _resolve(overrides)
+    for topic in topics:
+        policy = _resolve(Overrides(topic.auto_scale_policy, topic.namespace_policy))
         if policy and all(map(isfinite, policy.split_thresholds.values())):
-            by_policy.setdefault(policy, []).append(topic)
+            exported = ExportedTopic(
+                topic=str(topic.name),
+                incarnation=topic.incarnation,
+                segments=topic.segments,
+                created_at_ms=topic.created_at_ms,
+            )
+            by_policy.setdefault(policy, []).append(exported)
 
     return PolicyExport(
-        groups=tuple(PolicyGroup(policy.to_json(), topics) for policy, topics in by_policy.items()),
+        groups=tuple(PolicyGroup(policy.to_json(), members) for policy, members in by_policy.items()),
         gap_days=tuple(daily.list_gaps()),
         nodes=max(1, advice.count_nodes()),
         change_threshold=settings.SCALABLE_LOAD_CHANGE_THRESHOLD,
-        pulsar_thresholds={
-            incarnation: list(effective.policy.split_thresholds.values())
-            for incarnation, effective in attached.read_pulsar_policies().items()
-        },
+        past_thresholds=_read_past_thresholds(topics, day),
     )
+
+
+def _read_past_thresholds(topics: Sequence[ListedTopic], day: date) -> dict[int, list[ThresholdPeriod]]:
+    # The history's day may have been recorded in another time zone than the present one.
+    midnight = datetime.combine(day, time(), UTC)
+    from_ms = milliseconds(midnight - MAX_UTC_OFFSET)
+    to_ms = milliseconds(midnight + timedelta(days=1) + MAX_UTC_OFFSET)
+
+    scaled_by_pulsar = attached.read_pulsar_policies()  # Pulsar keeps no history of its policy.
+    own_topics = (topic for topic in topics if topic.incarnation not in scaled_by_pulsar)
+    policies = read_all_policy_periods(
+        own_topics, from_ms=from_ms, to_ms=to_ms, now_ms=milliseconds(database_now())
+    )
+
+    thresholds = {incarnation: to_thresholds(periods) for incarnation, periods in policies.items()}
+    # JSON has no infinity.
+    return {
+        incarnation: periods
+        for incarnation, periods in thresholds.items()
+        if all(isfinite(value) for period in periods for value in period.thresholds)
+    }
 
 
 def list_verdicts(*, subject: Subject, selector: TopicSelector, report: ReportRecord) -> Verdicts:

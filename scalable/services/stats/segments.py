@@ -7,15 +7,19 @@ from dataclasses import dataclass
 from scalable.domain.keyspace import bucket_hash, segment_hash
 from scalable.domain.load import (
     BAND_HASHES,
+    MINUTE_MS,
     TIERS,
     Cell,
     LoadRecord,
     Row,
     SegmentHistory,
     SegmentRates,
+    Stretch,
     ThresholdPeriod,
+    active_duration_ms,
     build_load_map_rows,
     compare_with_thresholds,
+    rates_of_a_minute,
 )
 from scalable.domain.names import TopicName, segment_suffix
 from scalable.domain.stats import TimeRange
@@ -24,15 +28,15 @@ from scalable.domain.topics import Segment
 from scalable.metadata import load, presence, subscriptions, topics
 from scalable.metadata import segments as segment_metadata
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
-from scalable.metadata.load import newest_watermark_ms
+from scalable.metadata.load import RollupRecord, newest_watermark_ms
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.controller.assignment import current_placement
-from scalable.services.load import topic_loads, until_sealed
+from scalable.services.load import topic_loads
 from scalable.services.policies import resolve_auto_scale_policy
-from scalable.services.policy_history import read_policy_periods
+from scalable.services.policy_history import read_policy_periods, to_thresholds
 from scalable.services.stats.backends import stats_backend_for
 from scalable.services.subscriptions.backlog import Backlog, SegmentBacklog, read_backlogs
 from scalable.storage.registry import get_storage
@@ -295,10 +299,7 @@ def _read_split_thresholds(topic: TopicRecord, from_ms: int, now_ms: int) -> lis
     if in_force is not own_policy:
         return []  # Pulsar keeps no history of its policy.
 
-    return [
-        ThresholdPeriod(period.from_ms, tuple(period.policy.split_thresholds.values()))
-        for period in read_policy_periods(topic, from_ms, now_ms)
-    ]
+    return to_thresholds(read_policy_periods(topic, from_ms, now_ms))
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,25 +340,32 @@ def get_load_map(*, name: TopicName, window: TimeRange, within_segments: bool) -
     rollups = load.read_totals(
         topic.incarnation,
         tier,
-        from_ms=from_ms,
-        to_ms=to_ms,
+        # The first and the last step may need their neighbours.
+        from_ms=max(0, from_ms - tier.width_ms),
+        to_ms=min(to_ms, now_ms) + tier.width_ms,
         with_parts=wide_ids if within_segments else [],
         limit=MAX_LOAD_MAP_ROLLUPS,
     )
 
+    step_count = (to_ms - from_ms) // tier.width_ms + 1
+    by_step = {
+        (rollup.segment_id, (rollup.minute_ms - from_ms) // tier.width_ms): rollup
+        for rollup in rollups
+        if rollup.segment_id in segments and rollup.minute_ms <= sealed_at_ms.get(rollup.segment_id, now_ms)
+    }
+    stretches = {key: _to_stretch(rollup, segments[rollup.segment_id]) for key, rollup in by_step.items()}
+
     cells: dict[int, dict[int, Cell]] = {}
-    for rollup in rollups:
-        segment_id = rollup.segment_id
-        if segment_id not in segments or rollup.minute_ms > sealed_at_ms.get(segment_id, now_ms):
+    for (segment_id, step), rollup in by_step.items():
+        if not 0 <= step < step_count:
             continue
-        if segment_id in sealed_at_ms:
-            rollup = until_sealed(rollup, segments[segment_id].created_at_ms, sealed_at_ms[segment_id])
+        adjacent = stretches.get((segment_id, step - 1)) or stretches.get((segment_id, step + 1))
+        rates = rates_of_a_minute(stretches[segment_id, step], adjacent)
 
         # The last step of a sealed segment is thus judged by the thresholds at which it was split.
         end_ms = min(rollup.minute_ms + tier.width_ms - 1, sealed_at_ms.get(segment_id, now_ms))
-        ratio = compare_with_thresholds(rollup.rates, periods, at_ms=end_ms)
-        step = (rollup.minute_ms - from_ms) // tier.width_ms
-        cells.setdefault(segment_id, {})[step] = Cell(ratio, rollup.mean)
+        ratio = compare_with_thresholds(rates, periods, at_ms=end_ms)
+        cells.setdefault(segment_id, {})[step] = Cell(ratio, rates[0], rollup.mean)
 
     histories = (
         SegmentHistory(
@@ -366,6 +374,21 @@ def get_load_map(*, name: TopicName, window: TimeRange, within_segments: bool) -
         for segment_id, segment in sorted(segments.items())
         if segment_id in cells
     )
-    step_count = (to_ms - from_ms) // tier.width_ms + 1
     rows = build_load_map_rows(histories, steps=step_count, within_segments=within_segments)
     return LoadMap(from_ms, to_ms, tier.width_ms, newest_watermark_ms(), rows)
+
+
+def _to_stretch(rollup: RollupRecord, segment: AnySegment) -> Stretch:
+    duration_ms = active_duration_ms(
+        rollup.observed_ms,
+        start_ms=rollup.minute_ms,
+        width_ms=rollup.span_minutes * MINUTE_MS,
+        created_ms=segment.created_at_ms,
+        sealed_ms=segment.sealed_at_ms,
+    )
+    duration_ms = max(1, duration_ms)
+
+    # All messages came in before the seal, but consumers went on reading after it.
+    factor = rollup.observed_ms / duration_ms
+    messages_in, bytes_in, *outbound = rollup.rates
+    return Stretch((messages_in * factor, bytes_in * factor, *outbound), duration_ms)

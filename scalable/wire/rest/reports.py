@@ -9,13 +9,18 @@ from scalable.wire.rest.common import Page
 class ReportMeasures(TypedDict):
     """A day's numbers for one topic, or added up over several. Minutes without traffic are left out.
 
-    `peakLoad` is the highest ratio of a segment's rate to its split threshold, and `overloadedMinutes` is the
-    time with a segment above 1.
+    `peakLoad` is the highest ratio of a segment's rate in a minute to the split threshold of that time, and
+    `overloadedMinutes` is the time with a segment above 1. Both leave out the `unjudgedMinutes`, whose
+    thresholds are unknown, and are null if no other minute had traffic.
+    The bytes are null in a report that version 0.9 or older created.
     """
 
     messages: int
-    peakLoad: float
-    overloadedMinutes: float
+    bytesIn: NotRequired[int | None]
+    bytesOut: NotRequired[int | None]
+    peakLoad: float | None
+    overloadedMinutes: float | None
+    unjudgedMinutes: NotRequired[int]
 
 
 class ReportSummary(ReportMeasures):
@@ -82,7 +87,8 @@ class TopicWithoutAdvice(TypedDict):
 class DailyReport(ReportSummary):
     """A day's totals, and the advice for the topics whose policy has not changed since, most urgent first.
 
-    The advice rests on the load from `replayedFromMs` to `toMs`. Each list has at most 100 topics.
+    The advice is for the policies at the report's creation, and rests on the load from `replayedFromMs` to
+    `toMs`. Each list has at most 100 topics.
     A report that version 0.4 created has no advice, and its `replayedFromMs` is null.
     """
 
@@ -96,15 +102,16 @@ class ReportPoint(TypedDict):
     """The step that starts at `atMs`. Rates are incoming messages per second.
 
     The peaks are those of the busiest minute, and the other values are means. `capacity` is the rate at which
-    evenly loaded segments would reach their first split threshold.
+    evenly loaded segments would reach their first split threshold. It and `peakLoad` are null if the
+    thresholds of that time are unknown.
     """
 
     atMs: int
     meanRate: float
     peakRate: float
-    capacity: float
+    capacity: float | None
     segments: float
-    peakLoad: float
+    peakLoad: float | None
 
 
 class ReportKey(TypedDict):
@@ -124,7 +131,7 @@ class TopicReport(ReportMeasures):
 
     `minutes` is the time with traffic. `skew` is the busiest segment's rate divided by the mean.
     It is null if the segments changed in every minute with incoming messages.
-    `splitThresholds` are those that were in force when the report was created.
+    `splitThresholds` are the day's last known ones, or empty. With `thresholdsChanged`, it had others too.
     `complete` is that of the day's report. For an attached topic, `messagesExact` is false: the count follows
     from Pulsar's rates, and lacks the times without a poll.
     """
@@ -138,6 +145,7 @@ class TopicReport(ReportMeasures):
     fewestSegments: int
     mostSegments: int
     splitThresholds: dict[str, float]
+    thresholdsChanged: NotRequired[bool]
     keys: list[ReportKey]
     points: list[ReportPoint]
 

@@ -13,6 +13,7 @@ from scalable.models import AttachedTopic, LoadRollup, SegmentLoad, TopicGap, To
 from scalable.node.metrics import ClusterCollector
 from scalable.services.operations.preview import preview_split
 from scalable.services.reports.advice import export_policies
+from scalable.services.reports.daily import today
 from scalable.services.reports.usage_history import read_topic_pages
 from scalable.services.stats.collector import collect_stats, record_traffic
 from scalable.services.topics import watch
@@ -153,11 +154,12 @@ def test_thresholds_are_those_in_force(rest: Rest, pulsar: SimulatedPulsar) -> N
         return rest.json(f"{ORDERS}/stats")["autoScale"]["policy"]["splitMsgRateInThreshold"]
 
     assert read_threshold() == 7_000
-    assert [thresholds[0] for thresholds in export_policies().pulsar_thresholds.values()] == [7_000]
+    incarnation = AttachedTopic.objects.get().pk
+    assert incarnation not in export_policies(today()).past_thresholds, "Pulsar has no history of its policy"
 
     AttachedTopic.objects.update(mode="manage", override_saved=True, autoscaler_off=True)
     assert read_threshold() == 11_500
-    assert not export_policies().pulsar_thresholds
+    assert export_policies(today()).past_thresholds[incarnation][-1].thresholds[0] == 11_500
 
 
 def test_watch_shows_the_thresholds_in_force(pulsar: SimulatedPulsar) -> None:

@@ -22,11 +22,14 @@ pytestmark = [pytest.mark.spark]
 JOB = """
 import os, pathlib, sys
 from spark.batch.runner import job_parser, run_job
+from spark.batch.sizing import fitted
 
 def describe(session):
     names = ("driver.extraJavaOptions", "sql.shuffle.partitions", "cores.max", "sql.session.timeZone")
+    with fitted(session, is_small=True):
+        settings = [session.conf.get(f"spark.{name}") for name in names]
     scratch = [str(path.parent) for path in pathlib.Path(sys.argv[1]).rglob("blockmgr-*")]
-    return {"scratch": scratch, "settings": [session.conf.get(f"spark.{name}") for name in names]}
+    return {"scratch": scratch, "settings": settings}
 
 arguments = ["--directory", sys.argv[1], "--history", sys.argv[1]]
 sys.exit(run_job("one", job_parser("one", None, os.environ).parse_args(arguments), describe))

@@ -1,5 +1,6 @@
 """Each caller reads its own part of the daily reports."""
 
+import json
 from datetime import date, timedelta
 from pathlib import Path
 from typing import Any
@@ -8,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from scalable.domain.jobs import JobKind
-from scalable.domain.reports.daily import KeyShare
-from scalable.models import TopicVerdict
+from scalable.domain.reports.daily import KeyShare, Point
+from scalable.models import TopicReport, TopicVerdict
 from scalable.services import jobs, load
 from scalable.services.reports import advice, daily
 from scalable.services.reports.keys import digest_key
@@ -65,6 +66,44 @@ def test_topics_are_added_up_sorted_and_paged(rest: Rest) -> None:
     assert rest.error("GET", f"{REPORTS}/2025-02-30") == (400, "invalid_parameter")
 
 
+def test_load_is_unknown_without_thresholds(rest: Rest) -> None:
+    unjudged = Point(0, 5, 5, 0, 1, 0, judged_minutes=0)
+    unknown = {"peak_load": 0, "unjudged_minutes": 60, "points": (unjudged,), "bytes_in": 300}
+    store_report(
+        DAY,
+        topic_day("public/default/unknown", create_topic("public/default/unknown"), **unknown),
+        topic_day("public/default/known", create_topic("public/default/known"), bytes_in=400),
+    )
+
+    (topic,) = rest.json(f"{REPORT}/topics?topic=public/default/unknown")["topics"]
+    assert (topic["peakLoad"], topic["overloadedMinutes"], topic["splitThresholds"]) == (None, None, {})
+    assert (topic["points"][0]["peakLoad"], topic["points"][0]["capacity"]) == (None, None)
+    assert rest.json(f"{REPORT}?topic=public/default/unknown")["peakLoad"] is None
+    total = rest.json(REPORT)
+    assert (total["peakLoad"], total["unjudgedMinutes"], total["bytesIn"]) == (0.1, 60, 700)
+
+
+def test_report_of_version_0_9_opens_with_unknown_bytes(rest: Rest) -> None:
+    content = {
+        "topic": f"topic://{ORDERS}",
+        "incarnation": 1,
+        "thresholds": [1, 2, 3, 4],
+        "minutes": 1,
+        "messages": 60,
+        "peak_rate": 1,
+        "peak_load": 0.5,
+        "fewest_segments": 1,
+        "most_segments": 1,
+        "overloaded_minutes": 0,
+        "points": [[0, 1, 1, 2, 1, 0.5]],
+    }
+    TopicReport.objects.update(content=json.dumps(content))
+
+    topic = rest.json(f"{REPORT}/topics")["topics"][0]
+    assert (topic["peakLoad"], topic["points"][0]["peakLoad"], topic["bytesIn"]) == (0.5, 0.5, None)
+    assert rest.json(REPORT)["bytesIn"] is None
+
+
 @pytest.mark.parametrize(("permission", "key"), [("lookup", None), ("produce", None), ("read", KEY)])
 def test_role_sees_only_its_topics_and_needs_read_for_keys(
     rest: Rest, permission: str, key: str | None
@@ -91,7 +130,7 @@ def test_export_has_the_resolved_policies(rest: Rest) -> None:
     rest.call("POST", NAMESPACE_POLICY, {"splitMsgRateOutThreshold": 9_000})
     incarnation = create_topic("public/default/own", splitMsgRateInThreshold=2_000)
 
-    groups = advice.export_policies().groups
+    groups = advice.export_policies(DAY).groups
     (policy,) = (group.policy for group in groups if group.topics[0].incarnation == incarnation)
     assert (policy["splitMsgRateInThreshold"], policy["splitMsgRateOutThreshold"]) == (2_000, 9_000)
 

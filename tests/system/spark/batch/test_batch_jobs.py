@@ -12,6 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import SparkSession
 
+from scalable.domain.load import ThresholdPeriod
 from scalable.domain.reports.advice import ExportedTopic, PolicyExport, PolicyGroup, Verdict
 from scalable.domain.reports.daily import KeyShare, Point, TopicDay
 from scalable.locations import read_bytes
@@ -56,7 +57,9 @@ def report_rows() -> dict[str, list[Row]]:
             *(row for number in range(30, 60) for row in two_segments("", number, (75.0, 75.0))),
             *(row for number in range(190, 200) for row in two_segments("", number, (120.0, 120.0))),
         ],
-        "default": [minute("", 0, 0, 150.0)],
+        "unknown": [minute("", 0, 0, 150.0)],
+        "changed": [minute("", 0, number, 100.0) for number in range(5)],
+        "newborn": [minute("", 0, 0, 20_000.0, observed_ms=30), minute("", 0, 1, 20.0)],
         "extreme": [minute("", 0, 0, 150.0)],
         "fanned-out": [minute("", 0, 0, 10.0, msg_rate_out=1_000.0)],
         "hot-key": [row for number in range(3) for row in two_segments("", number, (200.0, 0.0), **hot)],
@@ -95,13 +98,20 @@ def export_policies(ids: Mapping[str, int]) -> PolicyExport:
         ]
         return PolicyGroup(policy, topics)
 
-    usual = [name for name in ids if name not in ("default", "extreme")]
+    usual = [name for name in ids if name not in ("unknown", "extreme")]
+    past = {ids[name]: [ThresholdPeriod(0, (100, 1e9, 500, 1e9))] for name in usual}
+    past[ids["extreme"]] = [ThresholdPeriod(0, (5e-324, 1e308, 0, -1))]
+    past[ids["changed"]] = [
+        ThresholdPeriod(START_MS + 150_000, (40, 1e9, 500, 1e9)),
+        ThresholdPeriod(START_MS + 240_000, (1_000, 1e9, 500, 1e9)),
+    ]
     return PolicyExport(
+        past_thresholds=past,
         groups=(
             group(usual, [100, 1e9, 500, 1e9]),
             group(["extreme"], [5e-324, 1e308, 0, -1]),
             group(["silent"], [100, 1e9, 500, 1e9], enabled=True, minSegments=8),
-        )
+        ),
     )
 
 
@@ -125,6 +135,7 @@ def test_daily_report_measures_each_topic_against_its_own_thresholds(
     assert result["messages"] == sum(row["msg_rate_in"] * row["observed_ms"] / 1000 for row in rows)
     assert (result["stepMs"], result["unreadable"]) == (120_000, [f"day={DAY}/cut.parquet"])
     check_load(days)
+    check_past_thresholds(days)
     check_keys(days)
     check_advice(result)
 
@@ -134,11 +145,24 @@ def check_load(days: Mapping[str, TopicDay]) -> None:
     assert (growing.minutes, growing.messages) == (70, 684_000)
     assert (growing.overloaded_minutes, growing.peak_load) == (40, 1.5)
     assert (len(growing.points), growing.fewest_segments, growing.most_segments) == (35, 1, 2)
-    assert growing.points[15] == Point(START_MS + 30 * 60_000, 150, 150, 200, 2, 0.75)
-    assert (days["default"].overloaded_minutes, days["default"].points[0].capacity) == (0, 11_500)
+    assert growing.points[15] == Point(START_MS + 30 * 60_000, 150, 150, 200, 2, 0.75, 2)
+    assert (growing.bytes_in, growing.bytes_out, growing.thresholds_changed) == (68_400_000, 0, False)
+    assert (days["newborn"].peak_load, days["newborn"].overloaded_minutes) == (0.2, 0)
     assert (days["fanned-out"].peak_load, days["fanned-out"].points[0].capacity) == (2, 5)
     splitting = days["splitting"]
-    assert (splitting.skew, splitting.overloaded_minutes) == (1, 1)
+    assert (splitting.skew, splitting.overloaded_minutes) == (1, 0)
+
+
+def check_past_thresholds(days: Mapping[str, TopicDay]) -> None:
+    changed, unknown = days["changed"], days["unknown"]
+    assert (changed.peak_load, changed.overloaded_minutes, changed.unjudged_minutes) == (2.5, 2, 2)
+    assert [(point.judged_minutes, point.peak_load) for point in changed.points] == [
+        (0, 0),
+        (2, 2.5),
+        (1, 0.1),
+    ]
+    assert (changed.thresholds[0], changed.thresholds_changed) == (1_000, True)
+    assert (unknown.messages, unknown.peak_load, unknown.unjudged_minutes) == (9_000, 0, 1)
 
 
 def check_keys(days: Mapping[str, TopicDay]) -> None:

@@ -28,7 +28,7 @@ from tests.support.advice import (
 )
 from tests.support.cli import Command, offline_command
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.support.reports import create_topic
+from tests.support.reports import create_old_topic, create_topic
 from tests.system.spark.recorded import DAY, Row, minute, record, slow_replay_rows
 from tests.system.spark.waiting import wait_until
 from tools.usage_history import write_month
@@ -144,7 +144,7 @@ def test_worker_runs_every_job_kind(
     tmp_path: Path,
 ) -> None:
     admin.create_namespace("public/advised")
-    incarnation = create_topic("public/default/a", splitMsgRateInThreshold=20_000)
+    incarnation = create_old_topic("public/default/a", splitMsgRateInThreshold=20_000)
     rows = [
         minute("public/default/a", 0, number, 400.0 * number, incarnation=incarnation) for number in range(60)
     ]

@@ -38,3 +38,18 @@ def test_rerun_tasks_are_counted_once() -> None:
     }
     tracker.getJobInfo.return_value.status = "SUCCEEDED"
     assert stage_counts(context, "job")["tasks"] == {"done": 10, "total": 10}
+
+
+def test_skipped_stages_are_left_out_and_finished_jobs_are_asked_once() -> None:
+    context = Mock()
+    tracker = context.statusTracker()
+    tracker.getJobIdsForGroup.return_value = [0]
+    tracker.getJobInfo.return_value = Mock(status="SUCCEEDED", stageIds=[0, 1])
+    skipped = Mock(numTasks=8, numCompletedTasks=0, numActiveTasks=0)
+    tracker.getStageInfo.side_effect = [skipped, Mock(numTasks=2, numCompletedTasks=2)]
+    finished_jobs: dict[int, list[int]] = {}
+
+    counts = [stage_counts(context, "job", finished_jobs)["tasks"] for _ in range(2)]
+
+    assert counts == [{"done": 2, "total": 2}] * 2
+    assert tracker.getJobInfo.call_count == 1

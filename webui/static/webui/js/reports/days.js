@@ -15,5 +15,9 @@ export const shortDay = dayFormat({ month: "short", day: "numeric" });
 /** "Thursday, March 5" */
 export const longDay = dayFormat({ weekday: "long", month: "long", day: "numeric" });
 
-export const formatMinutes = (minutes) => (minutes ? format.duration(minutes * 60_000) : "None");
+export function formatMinutes(minutes) {
+  if (minutes === null) return "Unknown";
+  return minutes ? format.duration(minutes * 60_000) : "None";
+}
+export const formatLoad = (load) => (load === null ? "Unknown" : format.percent(load));
 export const shortName = (topic) => topic.replace("topic://", "");

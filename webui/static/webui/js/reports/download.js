@@ -13,6 +13,9 @@ const COLUMNS = [
   "fewestSegments",
   "mostSegments",
   "complete",
+  "unjudgedMinutes",
+  "bytesIn",
+  "bytesOut",
 ];
 const FORMATS = {
   csv: {

@@ -18,7 +18,7 @@ import {
 } from "../kit/index.js";
 import { textPreview } from "../messages/values.js";
 import { loadTone, MAX_RATIO } from "../topic/dag/load.js";
-import { formatMinutes, shortName } from "./days.js";
+import { formatLoad, formatMinutes, shortName } from "./days.js";
 
 const HOTTEST_SHADE = 5;
 const MIN_KEY_SHARE = 0.01;
@@ -40,6 +40,7 @@ export function topicLink(topic, attributes) {
 }
 
 function heatColor(load) {
+  if (load === null) return "var(--border-strong)";
   const position = Math.min(load / MAX_RATIO, 1) * HOTTEST_SHADE;
   const [lower, upper] = [Math.floor(position), Math.ceil(position)];
   return `color-mix(in srgb, var(--heat-${lower}), var(--heat-${upper}) ${(position - lower) * 100}%)`;
@@ -55,7 +56,7 @@ function heatStrip({ points }, { fromMs, toMs, stepMs }) {
       svg(
         "rect",
         { x: (atMs - fromMs) / stepMs, width: 1, height: 1, style: { fill: heatColor(peakLoad) } },
-        svg("title", {}, `${format.time(atMs)}: ${format.percent(peakLoad)}`),
+        svg("title", {}, `${format.time(atMs)}: ${formatLoad(peakLoad)}`),
       ),
     ),
   );
@@ -84,7 +85,7 @@ export const TOPIC_COLUMNS = [
   },
   { label: "Busiest segment over time", cell: (row) => heatStrip(row, row.report) },
   { ...measure("Messages", "messages", format.compact), cell: (row) => countMessages(row, format.compact) },
-  measure("Peak load", "peakLoad", (load) => pill(format.percent(load), loadTone(load))),
+  measure("Peak load", "peakLoad", (load) => pill(formatLoad(load), loadTone(load))),
   measure("Overloaded", "overloadedMinutes", formatMinutes),
 ];
 
@@ -137,18 +138,26 @@ function keyList({ topic, keys }) {
 }
 
 /** @param {Api.TopicReport} topic */
+function describeThreshold({ splitThresholds: { msgRateIn }, thresholdsChanged }) {
+  if (msgRateIn === undefined) return "Unknown";
+  return `${format.rate(msgRateIn)} per segment${thresholdsChanged ? ", after a change on this day" : ""}`;
+}
+
+/** @param {Api.TopicReport} topic */
 function topicFacts(topic) {
   return [
     h("h2", {}, "This topic"),
     facts({
       Messages: countMessages(topic, format.number),
+      "Bytes in": format.bytes(topic.bytesIn),
       "Peak rate": format.rate(topic.peakRate),
-      "Splits at": `${format.rate(topic.splitThresholds.msgRateIn)} per segment`,
+      "Splits at": describeThreshold(topic),
       Segments: between(format.number(topic.fewestSegments), format.number(topic.mostSegments)),
-      "Busiest segment": `Up to ${format.percent(topic.peakLoad)} of its threshold`,
+      "Busiest segment": topic.peakLoad === null ? "Unknown" : `Up to ${format.percent(topic.peakLoad)} of its threshold`,
       Imbalance: topic.skew ? `${format.number(topic.skew)}× the mean` : "Not measured",
       "Time with traffic": formatMinutes(topic.minutes),
       "Time overloaded": formatMinutes(topic.overloadedMinutes),
+      ...(topic.unjudgedMinutes && { "Threshold unknown for": formatMinutes(topic.unjudgedMinutes) }),
     }),
     h("h2", {}, "Busiest keys"),
     keyList(topic),
@@ -184,7 +193,7 @@ export function mountTopic() {
     const zoom = timeRange();
     const range = zoom.isFixed ? zoom : { fromMs, toMs: Math.max(times.at(-1), fromMs + stepMs) };
     // A distant capacity would flatten the load.
-    const lowest = Math.min(...topic.points.map(({ capacity }) => capacity));
+    const lowest = Math.min(...topic.points.map(({ capacity }) => capacity ?? Infinity));
     const isNear = lowest <= MAX_HEADROOM * topic.peakRate;
     const lines = [
       { label: "Messages in", points: line("meanRate") },
@@ -218,7 +227,9 @@ export function mountTopic() {
         { class: "grow" },
         h("a", { href: topicUrl(topic.topic), translate: "no" }, shortName(topic.topic)),
       ),
-      !isNear && pill(`Capacity is off the chart: ${format.rate(lowest)}`, "success"),
+      lowest === Infinity
+        ? pill("The thresholds of this day are unknown")
+        : !isNear && pill(`Capacity is off the chart: ${format.rate(lowest)}`, "success"),
       zoom.isFixed && button("Reset zoom", { icon: "zoom-out", onclick: () => params.set({ range: null }) }),
     );
     render(byId("topic-facts"), topicFacts(topic));
