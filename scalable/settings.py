@@ -35,6 +35,7 @@ from scalable.utils.env import (
     read_libpq_defaults,
     validate_cors_origins,
     validate_database_url,
+    validate_label,
     validate_networks,
     validate_node_url,
     validate_origins,
@@ -179,6 +180,12 @@ SCALABLE_TOPICS_ENABLED = env.bool("SCALABLE_TOPICS_ENABLED", _enabled_by_pulsar
 `scalableTopicEnabled`."""
 SCALABLE_READ_ONLY = env.bool("SCALABLE_READ_ONLY", False)
 """Enable [read-only mode](docs/how-to/audit.md#read-only-mode)."""
+SCALABLE_INSTALLATION_NAME = env.str("SCALABLE_INSTALLATION_NAME", "", validate=validate_label).strip()
+"""A name such as `Production`, which labels the console and notifications. Set it for nodes and workers."""
+SCALABLE_INSTALLATION_COLOR = env.choice(
+    "SCALABLE_INSTALLATION_COLOR", "red", ["red", "orange", "green", "blue", "purple", "gray"]
+)
+"""The label's colour: `red`, `orange`, `green`, `blue`, `purple` or `gray`."""
 
 # Pulsar's binary protocol
 
@@ -590,6 +597,7 @@ TEMPLATES = [
                 "django.template.context_processors.request",
                 "django.contrib.auth.context_processors.auth",
                 "django.contrib.messages.context_processors.messages",
+                "webui.context.installation",
             ],
         },
     },
@@ -615,8 +623,11 @@ STORAGES = {"staticfiles": {"BACKEND": "webui.assets.FingerprintStorage"}}
 WHITENOISE_USE_FINDERS = True
 WHITENOISE_MAX_AGE = 60
 
+_ADMIN_TONES = {"red": "danger", "orange": "warning", "green": "success", "blue": "info", "purple": "primary"}
 UNFOLD = {
-    "SITE_TITLE": "Scalable Topics",
+    "SITE_TITLE": " · ".join(filter(None, ["Scalable Topics", SCALABLE_INSTALLATION_NAME])),
+    "ENVIRONMENT": SCALABLE_INSTALLATION_NAME
+    and [SCALABLE_INSTALLATION_NAME, _ADMIN_TONES.get(SCALABLE_INSTALLATION_COLOR, "")],
     "SITE_HEADER": "Scalable Topics",
     "SITE_SUBHEADER": "Django admin",
     "SITE_URL": f"{_node.path}/",

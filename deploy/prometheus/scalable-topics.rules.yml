@@ -52,6 +52,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A subscription has dead letters: {{ $labels.subject }} of {{ $labels.resource }}'
+      - alert: ScalableTopicIdle
+        expr: max by (resource) (scalable_problem_start_timestamp_seconds{kind="idle"})
+        labels: {severity: warning}
+        annotations:
+          summary: 'A topic receives no messages: {{ $labels.resource }}'
       - alert: ScalableMessagesLost
         expr: max by (resource) (scalable_problem_start_timestamp_seconds{kind="loss"})
         labels: {severity: critical}

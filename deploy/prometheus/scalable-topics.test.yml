@@ -107,6 +107,17 @@ tests:
       - {eval_time: 6m, alertname: ScalableDeadLetters, exp_alerts: []}
       - {eval_time: 8m, alertname: ScalableSubscriptionLagging, exp_alerts: []}
 
+  - name: a topic stops receiving messages
+    interval: 1m
+    input_series:
+      - {series: 'scalable_problem_start_timestamp_seconds{kind="idle",resource="acme/shop/orders"}', values: 1 1}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: ScalableTopicIdle
+        exp_alerts:
+          - exp_labels: {severity: warning, resource: acme/shop/orders}
+            exp_annotations: {summary: "A topic receives no messages: acme/shop/orders"}
+
   - name: dead letters appear, and newer ones then push them off the list
     interval: 1m
     input_series:

@@ -12,6 +12,7 @@ from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
 from urllib.parse import quote, urlencode
 
+from scalable.domain.contacts import Contact, to_link
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.stats import MAX_WINDOW_MS
 
@@ -120,16 +121,23 @@ def are_alike(problem: ProblemJson, other: ProblemJson) -> bool:
 
 
 def build_payload(
-    format_name: Format, event: EventType, problems: Sequence[ProblemJson], *, at_ms: int, console_url: str
+    format_name: Format,
+    event: EventType,
+    problems: Sequence[ProblemJson],
+    *,
+    at_ms: int,
+    console_url: str,
+    installation: str = "",
 ) -> dict[str, Any]:
     """Return a notification's body. A test has no problem, and only a Slack message can have several."""
     link = console_url + _find_page(problems, at_ms)
     if format_name == "slack":
-        return _build_slack_message(event, problems, link)
+        return _build_slack_message(event, problems, link, installation)
 
     problem = problems[0] if problems else {}
     timestamp = datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    return {"type": event, "timestamp": timestamp, "data": {**problem, "url": link}}
+    data = {**problem, "url": link, "installation": installation or None}
+    return {"type": event, "timestamp": timestamp, "data": data}
 
 
 def _find_page(problems: Sequence[ProblemJson], at_ms: int) -> str:
@@ -161,15 +169,25 @@ def _find_page(problems: Sequence[ProblemJson], at_ms: int) -> str:
     return f"{path}?{urlencode(query)}"
 
 
-def _build_slack_message(event: EventType, problems: Sequence[ProblemJson], link: str) -> dict[str, Any]:
+def _build_slack_message(
+    event: EventType, problems: Sequence[ProblemJson], link: str, installation: str
+) -> dict[str, Any]:
     """Tenants choose names, and Slack's markup has no escape character. Names are therefore plain text.
 
     Slack shows the blocks, and uses `text` only in notifications. Mattermost shows `text` as Markdown, where
     an indented line is code, and so has no links or mentions.
     """
     icon, title = _choose_heading(event, problems)
+    if installation:  # Only the operator chooses this name.
+        title += f" · {_escape(installation)}"
+
     paragraphs = [_escape(paragraph) for paragraph in _describe(event, problems)]
     footer = f"<{_escape(link)}|Open the console>"
+
+    links = footer
+    if problems and (runbook := to_link(problems[0].get("runbook") or "")):
+        # A tenant has chosen the address, so no label hides it.
+        links += f" · Runbook: <{_escape(runbook)}>"
 
     sections = [
         {"type": "mrkdwn", "text": f"{icon} *{title}*"},
@@ -177,7 +195,7 @@ def _build_slack_message(event: EventType, problems: Sequence[ProblemJson], link
             {"type": "plain_text", "text": paragraph[:MAX_SECTION_CHARACTERS], "emoji": False}
             for paragraph in paragraphs
         ),
-        {"type": "mrkdwn", "text": footer},
+        {"type": "mrkdwn", "text": links if len(links) <= MAX_SECTION_CHARACTERS else footer},
     ]
     indented = textwrap.indent("\n".join(paragraphs), "    ")
     return {
@@ -208,19 +226,26 @@ def _describe(event: EventType, problems: Sequence[ProblemJson]) -> list[str]:
     details = (
         [f"It was: {first['summary']}"] if event == "problem.ended" else [first["summary"], first["fix"]]
     )
-    paragraphs = ["\n".join([place, *details])]
+    paragraphs = ["\n".join([place, *details, *_list_contact(first)])]
     if others:
-        paragraphs.append("\n".join(["With the same cause:", *_list_members(others)]))
+        paragraphs.append("\n".join(["With the same cause:", *_list_members(others, first)]))
     return paragraphs
 
 
-def _list_members(problems: Sequence[ProblemJson]) -> Iterator[str]:
+def _list_contact(problem: ProblemJson) -> list[str]:
+    """A notification that an earlier version has queued lacks these fields."""
+    return [f"{field.title()}: {problem[field]}" for field in Contact._fields if problem.get(field)]
+
+
+def _list_members(problems: Sequence[ProblemJson], first: ProblemJson) -> Iterator[str]:
     characters = 0
     for index, problem in enumerate(problems):
         # Only the summary tells the cluster's own problems apart.
         line = f"• {problem['resource'] or problem['summary']}"
         if problem["subscription"]:
             line += f" ({problem['subscription']})"
+        if (contact := _list_contact(problem)) != _list_contact(first):
+            line = " · ".join([line, *(contact or ["No owner"])])
 
         characters += len(_escape(line)) + len("\n")
         if characters > MAX_LIST_CHARACTERS:

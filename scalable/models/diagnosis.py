@@ -25,6 +25,8 @@ class DescribedProblem(models.Model):
     details = models.JSONField()
     started_at_ms = models.BigIntegerField()
     silenced_until_ms = models.BigIntegerField(null=True)
+    owner = models.TextField(blank=True, db_default="")
+    runbook = models.TextField(blank=True, db_default="")
 
     class Meta:
         abstract = True

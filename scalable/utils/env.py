@@ -31,6 +31,7 @@ CLIENT_VARIABLES = frozenset(
     }
 )
 """Variables of the load pipeline and the CLI, which the settings do not read."""
+MAX_LABEL_CHARACTERS = 40
 ESCAPING = "Percent-encode special characters, such as a space, =, @ or /, in the password and the options."
 
 
@@ -104,6 +105,11 @@ class SettingsEnv(Env):
                 if name.lower().startswith(prefix.lower())
             ]
         return warnings
+
+
+def validate_label(text: str) -> None:
+    if len(text) > MAX_LABEL_CHARACTERS or not text.isprintable():
+        raise ValidationError(f"Expected one line of at most {MAX_LABEL_CHARACTERS} characters.")
 
 
 def validate_networks(value: str) -> None:

@@ -28,6 +28,7 @@ from scalable.api.rest.router import Reply, Router
 from scalable.api.rest.waiting import retry_while_claimed, retry_while_in_use
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.capabilities import Capability
+from scalable.domain.contacts import Contact
 from scalable.domain.diagnosis.problems import StatusFilter
 from scalable.domain.errors import (
     ClassicNameTaken,
@@ -52,6 +53,8 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash, segment_hash
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.properties import KEPT_PROPERTIES, Properties, merge_properties
+from scalable.domain.subscriptions.dead_letters import is_dead_letter_topic
+from scalable.metadata.contacts import read_contacts
 from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.topics import ListedStats
 from scalable.services import capabilities
@@ -311,10 +314,21 @@ def delete_topic(topic: TopicName, query: DeleteTopicQuery, subject: Subject, re
     retry_while_claimed(request, topic, delete_when_unused)
 
 
+class PropertiesQuery(Query):
+    """With `inherited`, a dead-letter topic has its source's `owner` and `runbook`, unless it sets them."""
+
+    inherited: bool = False
+
+
 @api.get(f"{TOPIC}/properties", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
-def get_properties(topic: TopicName) -> Properties:
+def get_properties(topic: TopicName, query: PropertiesQuery) -> Properties:
     """Get a topic's properties."""
-    return dict(topics.get_topic(name=topic).properties)
+    record = topics.get_topic(name=topic)
+    if not (query.inherited and is_dead_letter_topic(topic)):
+        return dict(record.properties)
+
+    contact = read_contacts([record.incarnation]).get(record.incarnation, Contact())
+    return {**record.properties, **{name: text for name, text in contact._asdict().items() if text}}
 
 
 @api.put(

@@ -75,7 +75,7 @@ RESOURCE_ACTIONS = {
     "subscription.seek": Action("Subscription reset", ("lag", "quota", "overload", "dead_letters")),
     "subscription.type": Action("Subscription type changed", ("lag",)),
     "subscription.undo": Action("Reset or clearing undone", ("lag", "quota", "overload", "dead_letters")),
-    "topic.pause_writes": Action("Writes paused", ("quota", "replication", "lag")),
+    "topic.pause_writes": Action("Writes paused", ("quota", "replication", "idle", "lag")),
     "topic.resume_writes": Action("Writes resumed", ("lag", "overload")),
     "topic.properties": Action("Properties changed", PROPERTIES.may_cause),
 }

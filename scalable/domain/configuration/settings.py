@@ -278,6 +278,15 @@ _declare_threshold(
     key="replication_lag_seconds",
     may_cause=("replication",),
 )
+_declare_threshold(
+    "idleThreshold",
+    "No messages",
+    "How long a topic receives no message.",
+    # Writes are recorded every 30 seconds, and remembered for 30 days.
+    replace(_TIME, minimum=60, maximum=30 * 86_400),
+    key="idle_seconds",
+    may_cause=("idle",),
+)
 
 # The limits of the suggested consumers
 
@@ -468,7 +477,7 @@ GRANT = Setting(
     "Grant",
     "The permissions of one role.",
     Names(_check_action, len(GRANTABLE)),
-    may_cause=("lag",),
+    may_cause=("lag", "idle"),
     is_for_all_topics=True,
     field="actions",
 )

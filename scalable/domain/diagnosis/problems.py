@@ -34,6 +34,7 @@ ProblemKind = Literal[
     "autoscaling",
     "overload",
     "replication",
+    "idle",
     "lag",
     "dead_letters",
     "capacity",
@@ -62,6 +63,7 @@ class Thresholds:
     dead_letters: int = 1
     quota_percent: int = 100
     replication_lag_seconds: int = 60
+    idle_seconds: int = OFF
 
     @classmethod
     def resolve(cls, *levels: Mapping[str, int] | None) -> Thresholds:
@@ -123,7 +125,7 @@ class Problem:
 
     `subject` names the subscription, peer, service or limit, if any. `details` is JSON, and always has a
     `cause`. `problem_id` is None until the problem is stored. `changed_at_ms` is when its cause or severity
-    last changed, if ever.
+    last changed, if ever. `owner` and `runbook` are the topic's `Contact`.
     """
 
     kind: ProblemKind
@@ -140,6 +142,8 @@ class Problem:
     problem_id: int | None = None
     changed_at_ms: int | None = None
     silenced_until_ms: int | None = None
+    owner: str = ""
+    runbook: str = ""
 
     @property
     def cause(self) -> str:
@@ -198,6 +202,8 @@ class Problem:
             "resource": self.path,
             "topic": self.path if self.topic else None,
             "subscription": self.subscription,
+            "owner": self.owner or None,
+            "runbook": self.runbook or None,
             "details": dict(self.details),
         }
 
@@ -254,6 +260,7 @@ class Finding(NamedTuple):
 # The sentences of each kind
 
 NAMED_RANGES = 3
+NAMED_WRITERS = 5
 SPLITS_AT_RISK_PERCENT = 99
 """A split needs room for all its children, so it can be refused before a limit is full."""
 LOAD_WORDS = {
@@ -774,6 +781,29 @@ def describe_block(resource: Resource, *, transaction_id: str, messages: int, wa
         " Do not commit it for the application, whose work may be incomplete.",
         {"cause": "open", "transactionId": transaction_id, "msgWaiting": messages, "waitingMs": waiting_ms},
     )
+
+
+def describe_idle(
+    resource: Resource, *, idle_ms: int, last_write_at_ms: int | None, writers: Sequence[str], wait_ms: int
+) -> Finding:
+    """`writers` are the roles that wrote last, the latest first."""
+    summary = f"The topic has received no message for at least {_duration(idle_ms)}."
+    named = list(writers[:NAMED_WRITERS])
+
+    if not writers:
+        summary += " No role has written to it in that time."
+    elif len(writers) == 1:
+        summary += f" Its last writer was {writers[0]}."
+    else:
+        more = f" and {_count(len(writers) - len(named), 'other')}" if len(named) < len(writers) else ""
+        summary += f" Its last writers were {_join(named)}{more}."
+
+    fix = (
+        "Check that its producers run, and read their logs. An expired token, a lost permission or a full"
+        " quota also stops them. If such a gap is normal, raise idleThreshold."
+    )
+    details = {"cause": "no_messages", "writers": named, "lastWriteAtMs": last_write_at_ms}
+    return Finding("idle", "warning", resource, summary, fix, details, wait_ms=wait_ms)
 
 
 def describe_dead_letters(

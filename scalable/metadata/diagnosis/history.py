@@ -56,6 +56,8 @@ def write(entries: Sequence[EndedProblem]) -> None:
         "fix",
         "details",
         "silenced_until_ms",
+        "owner",
+        "runbook",
         "ended_at_ms",
         "occurrences",
     ]

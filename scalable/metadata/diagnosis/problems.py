@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
+from datetime import timedelta
 from sys import maxsize
 from typing import Any, NamedTuple
 
@@ -10,7 +11,9 @@ from django.db import connection
 from django.db.models import (
     Case,
     Count,
+    DurationField,
     Exists,
+    ExpressionWrapper,
     F,
     OuterRef,
     Q,
@@ -21,12 +24,12 @@ from django.db.models import (
     Value,
     When,
 )
-from django.db.models.functions import Coalesce, Concat, Least
+from django.db.models.functions import Coalesce, Concat, Least, Now
 
 from scalable.db import prepared
 from scalable.db.rows import update_rows
 from scalable.domain import replication
-from scalable.domain.access import SYSTEM_TENANT, Scope
+from scalable.domain.access import SYSTEM_TENANT, Permission, Scope
 from scalable.domain.diagnosis.problems import (
     KINDS,
     OUTLOOK_SUBJECT,
@@ -40,19 +43,29 @@ from scalable.domain.diagnosis.problems import (
     StatusFilter,
     Thresholds,
 )
-from scalable.domain.names import TENANT_PREFIX
+from scalable.domain.names import TENANT_PREFIX, TopicName
 from scalable.domain.quotas import Quota
 from scalable.domain.replication import LinkState
+from scalable.domain.subscriptions.dead_letters import RETRY_SUFFIX
 from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import attached, stats
 from scalable.metadata.clock import milliseconds, optional_milliseconds
 from scalable.metadata.dead_letters import IS_DEAD_LETTER_TOPIC, IS_DECLARED, name_dead_letter_topic
+from scalable.metadata.dependents import Writer
 from scalable.metadata.diagnosis import search
 from scalable.metadata.quotas import resolve_limit
 from scalable.metadata.replication import standby
 from scalable.metadata.replication.links import LINK_STATE
-from scalable.models import Namespace, ReplicationLink, Subscription, Topic, TopicStats
+from scalable.models import (
+    Namespace,
+    ReplicationLink,
+    ReplicationSource,
+    Subscription,
+    Topic,
+    TopicStats,
+    TopicWriter,
+)
 from scalable.models import Problem as ProblemRow
 
 # Stored problems
@@ -165,6 +178,8 @@ def write(changed: Sequence[Stored]) -> None:
         "is_open",
         "changed_at_ms",
         "silenced_until_ms",
+        "owner",
+        "runbook",
     ]
     update_rows([row for row in rows if row.pk], changing_columns)
     ProblemRow.objects.bulk_create([row for row in rows if not row.pk], batch_size=ROWS_PER_STATEMENT)
@@ -412,6 +427,15 @@ class PausedSubscription(NamedTuple):
     ttl_seconds: int | None
 
 
+class IdleTopic(NamedTuple):
+    """`writers` has the latest first. A topic `has_source` if a peer replicates to it."""
+
+    topic: Watched
+    created_at_ms: int
+    has_source: bool
+    writers: list[Writer]
+
+
 def read_replicated_subscriptions() -> list[ReplicatedSubscription]:
     topic_columns = (f"topic__{column}" for column in _TOPIC_COLUMNS)
     subscriptions = Subscription.objects.filter(replicated=True)
@@ -520,6 +544,37 @@ def read_left_subscriptions() -> list[tuple[Watched, str]]:
     columns = ("name", "thresholds", *(f"topic__{column}" for column in _TOPIC_COLUMNS))
     rows: Any = stats.filter_without_consumers(candidates).values_list(*columns)
     return [(_to_watched(watched, thresholds), name) for name, thresholds, *watched in rows]
+
+
+def read_idle_topics() -> list[IdleTopic]:
+    """Return the topics that have been neither written to nor created within their idle threshold."""
+    seconds = resolve_limit("thresholds", "namespace__thresholds", "idle_seconds")
+    threshold = ExpressionWrapper(seconds * Value(timedelta(seconds=1)), output_field=DurationField())
+    recent_writers = TopicWriter.objects.filter(topic=OuterRef("pk"), last_write_at__gt=OuterRef("cutoff"))
+    sources = ReplicationSource.objects.filter(topic=OuterRef("pk"), is_forgotten=False)
+
+    # Only Pulsar sees the writers of an attached topic. A failure topic is best when it stays empty.
+    topics = (
+        _user_topics()
+        .exclude(namespace__tenant__startswith=TENANT_PREFIX)
+        .exclude(IS_DEAD_LETTER_TOPIC | Q(name__endswith=RETRY_SUFFIX))
+        .alias(cutoff=Now() - threshold)
+        .filter(~Exists(recent_writers), created_at__lte=F("cutoff"))
+    )
+    rows: Any = list(topics.values_list(*_TOPIC_COLUMNS, "created_at", Exists(sources)))
+    if not rows:
+        return []
+
+    by_id = {
+        topic[3]: IdleTopic(_to_watched(topic), milliseconds(created_at), has_source, [])
+        for *topic, created_at, has_source in rows
+    }
+    for row in TopicWriter.objects.filter(topic__in=list(by_id)).order_by("-last_write_at", "role"):
+        topic = by_id[row.topic_id]
+        name = TopicName(*topic.topic.resource[:3])
+        written_at_ms = milliseconds(row.last_write_at)
+        topic.writers.append(Writer(name, row.role, row.roles, Permission(row.permission), written_at_ms))
+    return list(by_id.values())
 
 
 def read_limited_topics(*, min_fraction: float = 0) -> list[tuple[Watched, Quota, bool, int]]:

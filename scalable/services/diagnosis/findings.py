@@ -39,6 +39,7 @@ from scalable.services.diagnosis.attached import (
     find_obstacles,
     find_strays,
 )
+from scalable.services.diagnosis.idle import find_idle_topics
 from scalable.services.diagnosis.pauses import find_pause_problems
 from scalable.services.diagnosis.replicated import find_standby_dead_letters, find_subscription_problems
 from scalable.services.diagnosis.storage import find_storage_problems
@@ -142,6 +143,7 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
     yield from _find_left_subscriptions()
     yield from find_subscription_problems(replicated)
     yield from find_pause_problems(now_ms=now_ms)
+    yield from find_idle_topics(now_ms=now_ms)
     yield from _find_full_topics()
     yield from find_full_attached_topics()
     yield from _find_full_scopes()

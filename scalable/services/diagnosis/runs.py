@@ -5,9 +5,11 @@ from dataclasses import replace
 
 from django.db import transaction
 
+from scalable.domain.contacts import Contact
 from scalable.domain.diagnosis.history import has_changed
 from scalable.domain.diagnosis.problems import KINDS, Finding, Problem, ProblemKind
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.contacts import read_contacts
 from scalable.metadata.diagnosis import problems as problem_metadata
 from scalable.metadata.diagnosis.problems import Stored
 from scalable.services import cluster, versions
@@ -52,6 +54,7 @@ def _store(findings: list[Finding], kinds: Collection[ProblemKind] | None, now_m
     by_key = {problem.key: (problem, wait_ms) for problem, wait_ms in new_problems}
     previous = {stored.problem.key: stored for stored in rows}
     active_silences = silences.read_covering([problem for problem, _ in new_problems], now_ms=now_ms)
+    contacts = read_contacts({problem.incarnation for problem, _ in new_problems if problem.incarnation})
 
     changed: list[Stored] = []
     ended: list[Problem] = []
@@ -61,8 +64,11 @@ def _store(findings: list[Finding], kinds: Collection[ProblemKind] | None, now_m
         if starts_period:
             ended.append(old.problem)
 
+        contact = contacts.get(problem.incarnation or 0, Contact())
         current = replace(
             active_silences.apply(problem),
+            owner=contact.owner,
+            runbook=contact.runbook,
             problem_id=old.problem.problem_id,
             started_at_ms=old.problem.started_at_ms,
             changed_at_ms=now_ms if starts_period else old.problem.changed_at_ms,

@@ -12,6 +12,7 @@ from http import HTTPStatus
 from time import sleep, time
 
 import httpx
+from django.conf import settings
 from django.db import Error, connection, transaction
 
 from scalable import events
@@ -200,6 +201,7 @@ def _attempt(webhook: WebhookRecord, deliveries: list[DeliveryRecord]) -> _Outco
         [delivery.problem for delivery in deliveries if delivery.problem],
         at_ms=first.created_at_ms,
         console_url=webhook.console_url,
+        installation=settings.SCALABLE_INSTALLATION_NAME,
     )
     body = json.dumps(payload).encode()
 

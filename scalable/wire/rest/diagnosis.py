@@ -17,6 +17,8 @@ class Problem(TypedDict):
     `title` has the kind and the cause in a few words. `changedAtMs` is when the cause or the severity last
     changed, and null if they never did. `silencedUntilMs` is null unless a silence covers the problem.
     Only a notification that version 0.4 stored lacks these three fields.
+
+    `owner` and `runbook` are the topic's properties of those names. They are any text, not only addresses.
     """
 
     id: int | None
@@ -32,6 +34,8 @@ class Problem(TypedDict):
     title: NotRequired[str]
     changedAtMs: NotRequired[int | None]
     silencedUntilMs: NotRequired[int | None]
+    owner: NotRequired[str | None]
+    runbook: NotRequired[str | None]
 
 
 class EndedProblem(Problem):
@@ -144,6 +148,7 @@ class Thresholds(TypedDict, total=False):
     deadLetters: int
     quotaPercent: int
     replicationLagSeconds: int
+    idleSeconds: int
 
 
 class ThresholdSettings(TypedDict):

@@ -58,6 +58,7 @@ def problems(
             {
                 **problem,
                 "summary": problem["summary"] + _name_key(admin, problem) + _describe_silence(problem),
+                "fix": problem["fix"] + _describe_contact(problem),
                 "since": format_timestamp(problem["startedAtMs"]),
             }
             for problem in all_problems
@@ -69,6 +70,11 @@ def problems(
     if is_stale:
         invocation.output.note("Topics have not been diagnosed recently, so this list may be out of date.")
     return FAILED if all_problems or is_stale else 0
+
+
+def _describe_contact(problem: rest.Problem) -> str:
+    contact = {"Owner": problem.get("owner"), "Runbook": problem.get("runbook")}
+    return "".join(f" {label}: {text}" for label, text in contact.items() if text)
 
 
 def _describe_silence(problem: rest.Problem) -> str:

@@ -19,6 +19,7 @@ import { DURATION } from "./units.js";
 export const FORMATS = { slack: "Slack", json: "JSON" };
 export const KINDS = {
   lag: "Lag",
+  idle: "Idle topics",
   overload: "Overload",
   autoscaling: "Invalid policies",
   transaction: "Blocking transactions",

@@ -51,6 +51,10 @@ const FIXES = {
   ],
   dead_letters: ({ topic }) =>
     primaryLink(isAttached(topic) ? "Inspect" : "Inspect and redrive", topicUrl(topic, "messages")),
+  idle: ({ topic }) => [
+    link("Change threshold", scopeUrl(topic)),
+    primaryLink("View writers", topicUrl(topic, "connect")),
+  ],
   quota: quotaFix,
   capacity: capacityFix,
   storage: storageFix,

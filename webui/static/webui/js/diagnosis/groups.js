@@ -19,6 +19,7 @@
 
 import { scopeUrl } from "../admin/scopes.js";
 import { format, h, icon, pill, timestamp, topicUrl, verbatim } from "../kit/index.js";
+import { contactLine } from "./contact.js";
 import { lagNote } from "./lag.js";
 import { describeStart, problemButtons, problemTitle, severityTone } from "./problems.js";
 import { isSilenced, silenceButton } from "./silences.js";
@@ -213,6 +214,7 @@ function members({ problems, open }, { problemNote }) {
         h("div", { class: "problem-place" }, link, h("span", { class: "muted small" }, time)),
         h("p", {}, problem.summary, isOpen(problem) && problem.kind === "lag" && [" ", lagNote(problem)]),
         isOpen(problem) && !isFixShared && fixLine(problem.fix),
+        contactLine(problem),
         problemNote?.(problem),
       ),
       isOpen(problem) && problemButtons(problem, { canSilence: open.length > 1 }),

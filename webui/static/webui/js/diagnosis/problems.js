@@ -1,6 +1,7 @@
 /** Display the server's diagnosis. The server decides what is a problem, and writes its sentences. */
 
 import { banner, format, h, pill, timestamp } from "../kit/index.js";
+import { contactLine } from "./contact.js";
 import { fixButtons } from "./fixes.js";
 import { lagNote } from "./lag.js";
 import { isSilenced, silenceButton } from "./silences.js";
@@ -14,6 +15,7 @@ export const KIND_LABELS = {
   autoscaling: "Invalid policy",
   overload: "Overloaded",
   replication: "Replication",
+  idle: "No messages",
   lag: "Lagging",
   dead_letters: "Dead letters",
   capacity: "Running out",
@@ -64,7 +66,13 @@ export function problemBanner(problem, { note, hasSummary = true } = {}) {
     banner({
       tone: severityTone(severity),
       title: hasSummary && summary,
-      text: [problem.fix, problem.kind === "lag" && [" ", lagNote(problem)], note && [" ", note], origin],
+      text: [
+        problem.fix,
+        problem.kind === "lag" && [" ", lagNote(problem)],
+        note && [" ", note],
+        contactLine(problem),
+        origin,
+      ],
       actions: problemButtons(problem),
     }),
   );

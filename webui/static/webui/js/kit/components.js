@@ -265,10 +265,12 @@ export function openDialog({ title, content, wide = false }) {
     "aria-label": "Close",
     onclick: () => dialog.close(),
   });
+  // The style sheet shows the label while the dialog has a dangerous button.
+  const installation = document.querySelector(".installation")?.cloneNode(true);
   const dialog = h(
     "dialog",
     { class: wide && "wide", "aria-labelledby": id },
-    h("div", { class: "card-header" }, h("h2", { id, class: "grow" }, title), close),
+    h("div", { class: "card-header" }, h("h2", { id, class: "grow" }, title), installation, close),
     content,
   );
   document.body.append(dialog);

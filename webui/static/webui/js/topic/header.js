@@ -1,5 +1,6 @@
 /** The header above a topic's tabs. Its actions link to the tabs, which handle the `action` parameter. */
 
+import { contactItems } from "../diagnosis/contact.js";
 import {
   api,
   banner,
@@ -79,15 +80,22 @@ function statusPill({ active, detail }) {
 /**
  * Fill a part of the header from a REST resource. The part stays empty if the request fails.
  * @param {Element} element @param {"properties"|"subscriptions"} resource @param {Function} content
+ * @param {{inherited?: boolean}} [query]
  */
-function decorate(element, resource, content) {
+function decorate(element, resource, content, query) {
   const { stop } = poll({
-    load: () => api.get(topic.path(resource)),
+    load: () => api.get(topic.path(resource), query),
     show: (body) => render(element, content(body)),
     onError: () => render(element),
     intervalMs: REFRESH_INTERVAL_MS,
   });
   topic.gone.then(stop);
+}
+
+/** @param {Record<string, string>} properties */
+function describeProperties({ owner, runbook, ...others }) {
+  const contact = contactItems({ owner, runbook });
+  return [contact, propertyPills(others, 3 - contact.length)];
 }
 
 /** Show the reason in place of the graph that waits for the watch, or else above the tab. */
@@ -102,7 +110,7 @@ function showBlocked(reason) {
 startWatch();
 showActions();
 params.subscribe(["range", "tz"], showActions);
-decorate(byId("topic-properties"), "properties", propertyPills);
+decorate(byId("topic-properties"), "properties", describeProperties, { inherited: true });
 decorate(
   byId("subscriptions-count"),
   "subscriptions",
