@@ -308,6 +308,7 @@ class SubscriptionSummary:
     is_stale: bool = False
     counts_entries: bool = False
     is_backlog_known: bool = True
+    roles: Sequence[str] = ()
 
     @property
     def suggested_consumers(self) -> int:
@@ -563,6 +564,7 @@ def _to_summary(
         sharing=sharing,
         pause=subscriptions.to_pause(row.paused_at, row.paused_until, row.paused_by),
         rate_limit=row.rate_limit,
+        roles=row.roles,
         is_at_rate_limit=getattr(row, "is_at_rate_limit", False),
         consumers_seen_at_ms=stats.consumers_seen_at_ms if stats and not consumers else None,
         is_stale=is_stale,

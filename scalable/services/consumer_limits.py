@@ -5,13 +5,12 @@ from collections.abc import Mapping
 from django.db import transaction
 
 from scalable.domain.access import Subject
-from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import SettingScope, TopicName
-from scalable.metadata import sizing, subscriptions
+from scalable.metadata import sizing
 from scalable.metadata.configuration import overrides
 from scalable.services import audit
 from scalable.services.quotas import to_json
-from scalable.services.subscriptions import roles
+from scalable.services.subscriptions.access import access_subscription
 
 
 @transaction.atomic
@@ -31,10 +30,7 @@ def set_subscription_limit(
     *, name: TopicName, subscription: str, key: str, value: int | None, subject: Subject
 ) -> None:
     """Like `set_limit`. Raises SubscriptionNotFound or SubscriptionForbidden."""
-    record = subscriptions.find_by_name(name, subscription)
-    if record is None:
-        raise SubscriptionNotFound(subscription=subscription)
-    roles.require(subject, name, subscriptions.lock(record.subscription_id))
+    record = access_subscription(name, subscription, subject, lock=True)
 
     before = sizing.read_own_limits(record.subscription_id)
     after = _replace(before, key, value)

@@ -15,6 +15,7 @@ from scalable.api.rest.diagnosis.problems import serialize_status
 from scalable.api.rest.pauses import serialize_pause
 from scalable.api.rest.router import Router
 from scalable.api.rest.subscriptions import (
+    serialize_actions,
     serialize_flags,
     serialize_readers,
     serialize_subscription_stats,
@@ -50,6 +51,7 @@ from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.stats.collector import History, StatsSummary
 from scalable.services.stats.results import SubscriptionStats, TopicStats
 from scalable.services.stats.segments import SegmentDetails, SegmentSubscription
+from scalable.services.subscriptions.access import ActionJudge
 from scalable.storage.types import Block
 from scalable.wire import rest
 
@@ -207,12 +209,12 @@ def _backlog_bytes(stats: TopicStats) -> int:
 
 
 @api.get(f"{TOPIC}/stats/summary", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
-def get_stats_summary(topic: TopicName) -> rest.StatsSummary:
+def get_stats_summary(topic: TopicName, subject: Subject) -> rest.StatsSummary:
     """Get a topic's rates, size and lag, without per-segment detail."""
-    return serialize_stats_summary(collector.topic_summary(name=topic))
+    return serialize_stats_summary(collector.topic_summary(name=topic), subject)
 
 
-def serialize_stats_summary(summary: StatsSummary) -> rest.StatsSummary:
+def serialize_stats_summary(summary: StatsSummary, subject: Subject) -> rest.StatsSummary:
     measured = summary.measurement
     return {
         **_serialize_measurement(
@@ -223,7 +225,7 @@ def serialize_stats_summary(summary: StatsSummary) -> rest.StatsSummary:
             is_stale=measured.is_stale,
         ),
         "producerCount": summary.producers,
-        "subscriptions": _serialize_subscriptions(summary.subscriptions),
+        "subscriptions": _serialize_subscriptions(summary.subscriptions, subject),
         "blockedBy": _serialize_block(summary.block) if summary.block else None,
     }
 
@@ -236,12 +238,24 @@ def _serialize_block(block: Block) -> rest.BlockingTransaction:
     }
 
 
-def _serialize_subscriptions(summaries: Sequence[SubscriptionSummary]) -> list[rest.SubscriptionSummary]:
+def _serialize_subscriptions(
+    summaries: Sequence[SubscriptionSummary], subject: Subject
+) -> list[rest.SubscriptionSummary]:
     statuses = read_subscription_statuses([(summary.topic, summary.name) for summary in summaries])
-    return [
-        serialize_subscription_summary(summary, statuses[summary.topic, summary.name])
-        for summary in summaries
-    ]
+    judge = ActionJudge(subject)
+
+    serialized: list[rest.SubscriptionSummary] = []
+    for summary in summaries:
+        refused = judge.list_refused(
+            TopicName.resolve(summary.topic),
+            summary.name,
+            kind=SubscriptionType(summary.type),
+            owners=summary.roles,
+            job_engine=summary.job.engine if summary.job and not summary.consumers else None,
+        )
+        status = statuses[summary.topic, summary.name]
+        serialized.append({**serialize_subscription_summary(summary, status), **serialize_actions(refused)})
+    return serialized
 
 
 def _serialize_rates(rates: Rates | None) -> rest.TrafficRates:
@@ -483,7 +497,7 @@ def search_subscriptions(query: SearchSubscriptionsQuery, subject: Subject) -> r
     surroundings = applications.read_surroundings(subject=subject, subscription_ids=ids)
     listed = [
         _serialize_listed(summary, surroundings[subscription_id])
-        for subscription_id, summary in zip(ids, _serialize_subscriptions(page), strict=True)
+        for subscription_id, summary in zip(ids, _serialize_subscriptions(page, subject), strict=True)
         if subscription_id in surroundings  # The subscription may have been deleted.
     ]
     return {"subscriptions": listed, "nextOffset": query.next_offset(summaries), "total": total}
@@ -512,7 +526,7 @@ class BacklogsQuery(Query):
 
 
 @api.get(f"{TOPIC}/backlogs", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Load")
-def get_backlogs(topic: TopicName, query: BacklogsQuery) -> rest.Backlogs:
+def get_backlogs(topic: TopicName, query: BacklogsQuery, subject: Subject) -> rest.Backlogs:
     """Get each segment's largest backlog, size and consumers."""
     stats = subscription_stats.topic_stats(name=topic)
 
@@ -520,7 +534,7 @@ def get_backlogs(topic: TopicName, query: BacklogsQuery) -> rest.Backlogs:
     if query.segment_id is not None:
         lagging = collector.lagging_subscriptions(incarnation=stats.topic.incarnation)
         if lagging:
-            lagging_summaries = _serialize_subscriptions(list(lagging.values()))
+            lagging_summaries = _serialize_subscriptions(list(lagging.values()), subject)
 
     lagging_by_name = {summary["name"]: summary for summary in lagging_summaries}
     return serialize_backlogs(stats, query.segment_id, lagging_by_name)

@@ -77,6 +77,7 @@ from scalable.domain.errors import (
     WritesPaused,
 )
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.subscriptions import actions
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.blocked_keys import BlockedKey
@@ -88,7 +89,7 @@ from scalable.domain.subscriptions.lag import RangeProgress
 from scalable.domain.subscriptions.undo import LastMove
 from scalable.metadata.clock import MAX_TIME_MS, database_now, milliseconds
 from scalable.metadata.presence import ConnectedClient
-from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord, find_job_engine
 from scalable.node import metrics
 from scalable.node.forwarding import forward_to_leader
 from scalable.node.leader import Origin, SessionState
@@ -109,6 +110,7 @@ from scalable.services.stats.subscriptions import Assignments
 from scalable.services.subscriptions import key_ranges, lifecycle, position_copies
 from scalable.services.subscriptions import peek as peek_service
 from scalable.services.subscriptions import seek as seek_service
+from scalable.services.subscriptions.access import ActionJudge
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
 from scalable.services.topics.dead_letters import create_default_topic
@@ -308,11 +310,32 @@ def _parse_start(query: CreateSubscriptionQuery | SeekQuery, body: StartPosition
 
 
 @api.get(SUBSCRIPTION, Permission.LOOKUP, errors=[TopicNotFound, SubscriptionNotFound], attached=True)
-def get_subscription(topic: TopicName, subscription: str, request: Request) -> rest.SubscriptionDetails:
+def get_subscription(
+    topic: TopicName, subscription: str, request: Request, subject: Subject
+) -> rest.SubscriptionDetails:
     """Get a subscription's backlog, consumers and key ranges."""
     stats = subscription_stats.subscription_stats(name=topic, subscription=subscription)
     forwarded = forward_to_leader(request, stats.leader_url)
-    return forwarded or _serialize_details(stats)
+    if forwarded:
+        return forwarded
+
+    record = stats.subscription
+    engine = find_job_engine(record.subscription_id) if record.type is SubscriptionType.CHECKPOINT else None
+    refused = ActionJudge(subject).list_refused(
+        topic, subscription, kind=record.type, owners=record.roles, job_engine=engine
+    )
+    return {**_serialize_details(stats), **serialize_actions(refused)}
+
+
+def serialize_actions(refused: Mapping[actions.Action, str]) -> rest.SubscriptionActions:
+    by_reason: dict[str, list[actions.Action]] = {}
+    for action, reason in refused.items():
+        by_reason.setdefault(reason, []).append(action)
+
+    return {
+        "allowedActions": [action for action in actions.CAPABILITIES if action not in refused],
+        "refusedActions": [{"actions": names, "reason": reason} for reason, names in by_reason.items()],
+    }
 
 
 def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:

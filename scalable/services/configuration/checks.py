@@ -21,7 +21,6 @@ from scalable.domain.configuration.settings import (
 )
 from scalable.domain.errors import (
     NamespaceDeleting,
-    SubscriptionForbidden,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TopicNotFound,
@@ -114,13 +113,8 @@ def _check_subscription(
     if not after.get(address):
         raise SubscriptionNotFound(subscription=name)
 
-    present_roles = before.get(Address(change.scope, ROLES, name)) or ()
-    if (
-        subject
-        and before.get(address)
-        and not roles.may_use(subject, Scope(*astuple(change.scope)), present_roles)
-    ):
-        raise SubscriptionForbidden(role=subject.role, subscription=name)
+    if before.get(address):
+        roles.require(subject, change.topic, name, before.get(Address(change.scope, ROLES, name)) or ())
 
     wanted = change.new if change.is_creation else {change.setting.name: change.new}
     if change.is_creation:

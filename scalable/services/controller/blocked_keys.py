@@ -29,7 +29,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
 from scalable.services.controller.sessions import V5_PREFIX
 from scalable.services.decoding import Scan
-from scalable.services.subscriptions import roles
+from scalable.services.subscriptions.access import access_subscription
 from scalable.services.subscriptions.backlog import Backlog
 from scalable.services.subscriptions.counting import read_batch
 from scalable.services.subscriptions.lifecycle import find_subscription
@@ -198,7 +198,6 @@ def format_key_id(key_id: int) -> str:
 
 
 def _lock(name: TopicName, subscription: str, subject: Subject | None) -> SubscriptionRecord:
-    record = find_subscription(name=name, subscription=subscription, kind=SubscriptionType.STREAM)
-    locked = subscriptions.lock(record.subscription_id)
-    roles.require(subject, name, locked)
+    locked = access_subscription(name, subscription, subject, lock=True)
+    subscriptions.check_type(locked, SubscriptionType.STREAM)
     return locked

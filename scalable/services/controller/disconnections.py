@@ -13,8 +13,8 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.access import Subject
-from scalable.domain.errors import ConsumerNotFound, InvalidParameter, SubscriptionNotFound
-from scalable.domain.names import TopicName, validate_part
+from scalable.domain.errors import ConsumerNotFound, InvalidParameter
+from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.claimants import to_claimant
 from scalable.metadata import disconnections, presence, subscriptions
@@ -22,7 +22,7 @@ from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import ConsumerRecord, SubscriptionRecord
 from scalable.services import audit
 from scalable.services.controller.sessions import remove_locked
-from scalable.services.subscriptions import roles
+from scalable.services.subscriptions.access import access_subscription
 from scalable.services.subscriptions.cursors import lock_cursors, move_cursors
 from scalable.services.subscriptions.type_changes import REVOKE_CLAIMS
 from scalable.storage.registry import get_storage
@@ -49,8 +49,7 @@ def disconnect(
     client_id: str | None = None,
 ) -> None:
     """Give a consumer's keys and messages to the others. Raises the errors of `preview_disconnect`."""
-    locked = subscriptions.lock(_find(name, subscription).subscription_id)
-    roles.require(subject, name, locked)
+    locked = access_subscription(name, subscription, subject, lock=True)
     client_id = _identify(locked, consumer, registered_at_ms, client_id)
 
     # Published first, so that a node rather closes the connections than gives them the messages again.
@@ -86,8 +85,7 @@ def preview_disconnect(
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, ConsumerNotFound, or
     InvalidParameter if the request fits several consumers.
     """
-    record = _find(name, subscription)
-    roles.require(subject, name, record)
+    record = access_subscription(name, subscription, subject)
     client_id = _identify(record, consumer, registered_at_ms, client_id)
 
     subscription_id = record.subscription_id
@@ -120,14 +118,6 @@ def preview_disconnect(
             incarnation=record.incarnation, subscription=record.name, consumer=claimant
         )
     return DisconnectPreview(claimed_count, len(others), warnings)
-
-
-def _find(name: TopicName, subscription: str) -> SubscriptionRecord:
-    validate_part(subscription, "subscription")
-    record = subscriptions.find(subscriptions.get_incarnation(name), subscription)
-    if record is None:
-        raise SubscriptionNotFound(subscription=subscription)
-    return record
 
 
 def _identify(record: SubscriptionRecord, consumer: str, registered_at_ms: int, client_id: str | None) -> str:

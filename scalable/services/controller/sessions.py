@@ -47,7 +47,7 @@ from scalable.metadata.controller import NO_LISTENER, BinaryUrls, LedTopic, Node
 from scalable.metadata.reports.daily import add_gap
 from scalable.metadata.subscriptions import Registration, SubscriptionRecord
 from scalable.services import limits
-from scalable.services.subscriptions import key_ranges, pending, roles
+from scalable.services.subscriptions import key_ranges, pending
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.reconcile import reconcile_locked
@@ -268,9 +268,9 @@ def find_or_create(
             kind=kind,
             incarnation=incarnation,
             subscription_id=subscription_id,
+            subject=subject,
         )
 
-    roles.require(subject, name, record)
     if exclusive and record.shares_segments:
         raise SubscriptionNotExclusive(subscription=subscription)
     if multi_topic and not record.multi_topic:

@@ -6,13 +6,12 @@ from django.db import transaction
 
 from scalable.domain.access import Subject
 from scalable.domain.diagnosis.problems import Thresholds
-from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import SettingScope, TopicName
 from scalable.metadata import subscriptions
 from scalable.metadata.configuration import overrides
 from scalable.services import audit
 from scalable.services.quotas import to_json
-from scalable.services.subscriptions import roles
+from scalable.services.subscriptions.access import access_subscription
 
 
 def get_thresholds(*, scope: SettingScope) -> tuple[Mapping[str, int], Mapping[str, int], Thresholds]:
@@ -41,10 +40,7 @@ def set_subscription_threshold(
     *, name: TopicName, subscription: str, key: str, value: int | None, subject: Subject
 ) -> None:
     """Like `set_threshold`. Raises SubscriptionNotFound or SubscriptionForbidden."""
-    record = subscriptions.find_by_name(name, subscription)
-    if record is None:
-        raise SubscriptionNotFound(subscription=subscription)
-    roles.require(subject, name, subscriptions.lock(record.subscription_id))
+    record = access_subscription(name, subscription, subject, lock=True)
 
     before = subscriptions.read_thresholds(record.subscription_id)
     after = _replace(before, key, value)

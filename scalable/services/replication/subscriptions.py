@@ -44,6 +44,7 @@ from scalable.services.replication.progress import TopicStreams, collect, cover_
 from scalable.services.replication.redrives import replicate_earlier_redrives
 from scalable.services.replication.summaries import Comparison, digest, summarize_subscriptions
 from scalable.services.subscriptions import lifecycle, roles
+from scalable.services.subscriptions.access import access_subscription
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog
@@ -77,11 +78,7 @@ class ReplicationStatus(NamedTuple):
 
 def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
     """Raises TopicNotFound, InvalidName or SubscriptionNotFound."""
-    incarnation = subscription_metadata.get_incarnation(name)
-    record = subscription_metadata.find(incarnation, validate_part(subscription, "subscription"))
-    if record is None:
-        raise SubscriptionNotFound(subscription=subscription)
-
+    record = access_subscription(name, subscription, None, allow_reserved=True)
     subscription_id = record.subscription_id
     state = progress_metadata.find_state(subscription_id)
     if state is None:

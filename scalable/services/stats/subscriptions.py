@@ -4,8 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from scalable.domain.errors import SubscriptionNotFound
-from scalable.domain.names import TopicName, validate_part
+from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.key_ranges import count_spare_divisions
@@ -19,6 +18,7 @@ from scalable.services.controller.assignment import Membership, membership
 from scalable.services.limits import count_free_cursors
 from scalable.services.stats.backends import stats_backend_for
 from scalable.services.stats.results import SubscriptionStats, TopicStats
+from scalable.services.subscriptions.access import access_subscription
 from scalable.services.subscriptions.backlog import (
     Backlog,
     read_heads,
@@ -107,9 +107,6 @@ def assignments(*, name: TopicName, subscription: str) -> Assignments:
 
 
 def _find(name: TopicName, subscription: str) -> tuple[TopicRecord, SubscriptionRecord]:
-    validate_part(subscription, "subscription")
     topic = topics.read(name)
-    record = subscription_metadata.find(topic.incarnation, subscription)
-    if record is None:
-        raise SubscriptionNotFound(subscription=subscription)
+    record = access_subscription(name, subscription, None, incarnation=topic.incarnation, allow_reserved=True)
     return topic, record

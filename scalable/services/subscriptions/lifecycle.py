@@ -52,6 +52,7 @@ from scalable.metadata.topics import TopicRecord
 from scalable.services import audit, limits
 from scalable.services.replication.progress import TopicStreams, cover_deleted
 from scalable.services.subscriptions import roles as subscription_roles
+from scalable.services.subscriptions.access import access_subscription, admit
 from scalable.services.subscriptions.cursors import (
     CopiedPosition,
     Start,
@@ -156,22 +157,25 @@ def create_subscription(
                     name=name, subscription=subscription, replicated=True, subject=subject
                 )
             if roles:
-                record = subscription_roles.assign(subject, name, record.subscription_id, chosen_roles)
+                record = set_roles(name=name, subscription=subscription, roles=chosen_roles, subject=subject)
 
         if kind is SubscriptionType.STREAM and start != "earliest":
             # Mark the segments before the start as drained now. Otherwise the first consumer's join would do
             # that, while it locks the lease of the whole topic's leader.
             reconcile_subscription(subscription_id=record.subscription_id, everything=start == "latest")
 
-    subscription_roles.require(subject, name, record)
+    admit(record, name, subscription, subject)
     subscriptions.check_type(record, kind)
     return record
 
 
-def set_roles(*, name: TopicName, subscription: str, roles: Collection[str], subject: Subject) -> None:
-    """Replace a subscription's roles. Raises TopicNotFound, InvalidName or an error of `assign`."""
-    record = _find(name, subscription, incarnation=None, subscription_id=None)
-    subscription_roles.assign(subject, name, record.subscription_id, roles)
+@transaction.atomic
+def set_roles(
+    *, name: TopicName, subscription: str, roles: Collection[str], subject: Subject | None
+) -> SubscriptionRecord:
+    """Replace a subscription's roles. Raises an error of `access_subscription` or of `assign`."""
+    locked = access_subscription(name, subscription, subject, lock=True)
+    return subscription_roles.assign(subject, name, locked, roles)
 
 
 @transaction.atomic
@@ -188,9 +192,7 @@ def set_replicated(
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or InvalidParameter.
     """
     topic = topics.lock(name)
-    record = _find(name, subscription, topic.incarnation, subscription_id=None)
-    locked = subscriptions.lock(record.subscription_id)
-    subscription_roles.require(subject, name, locked)
+    locked = access_subscription(name, subscription, subject, lock=True)
 
     if replicated:
         _check_replicable(locked)
@@ -249,9 +251,10 @@ def find_subscription(
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or TopicDeleted.
     """
-    record = _find(name, subscription, incarnation, subscription_id)
+    record = access_subscription(
+        name, subscription, subject, incarnation=incarnation, subscription_id=subscription_id
+    )
     subscriptions.check_type(record, kind)
-    subscription_roles.require(subject, name, record)
     return record
 
 
@@ -273,11 +276,12 @@ def find_assigned(
     """
     reject_reserved(validate_part(subscription, "subscription"))
     record, registered_id = subscriptions.find_with_session(name, subscription, consumer)
-    record = _require_expected(record, name, subscription, incarnation, subscription_id)
+    record = admit(
+        record, name, subscription, subject, incarnation=incarnation, subscription_id=subscription_id
+    )
 
     if record.type is not SubscriptionType.CHECKPOINT:
         subscriptions.check_type(record, SubscriptionType.STREAM)
-    subscription_roles.require(subject, name, record)
     _check_session(consumer, session_id, registered_id)
     return record
 
@@ -294,37 +298,11 @@ def find_acknowledging(
 
     Raises the same errors as `find_subscription`.
     """
-    record = _find(name, subscription, incarnation, subscription_id)
+    record = access_subscription(
+        name, subscription, subject, incarnation=incarnation, subscription_id=subscription_id
+    )
     if record.type is not SubscriptionType.QUEUE:
         subscriptions.check_type(record, SubscriptionType.STREAM)
-    subscription_roles.require(subject, name, record)
-    return record
-
-
-def _find(
-    name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
-) -> SubscriptionRecord:
-    reject_reserved(validate_part(subscription, "subscription"))
-    record = subscriptions.find_by_name(name, subscription)
-    return _require_expected(record, name, subscription, incarnation, subscription_id)
-
-
-def _require_expected(
-    record: SubscriptionRecord | None,
-    name: TopicName,
-    subscription: str,
-    incarnation: int | None,
-    subscription_id: int | None,
-) -> SubscriptionRecord:
-    """Return the record, if it exists and has the `incarnation` and `subscription_id` that are not None.
-
-    Raises TopicNotFound, TopicDeleted or SubscriptionNotFound.
-    """
-    current_incarnation = record.incarnation if record else subscriptions.get_incarnation(name)
-    _check_incarnation(current_incarnation, name, incarnation)
-
-    if record is None or subscription_id not in {None, record.subscription_id}:
-        raise SubscriptionNotFound(subscription=subscription)
     return record
 
 
@@ -335,13 +313,9 @@ def delete_subscription(
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound or SubscriptionInUse.
     """
-    reject_reserved(validate_part(subscription, "subscription"))
     with transaction.atomic():
         topic = topics.lock(name)
-        record = subscriptions.find(topic.incarnation, subscription)
-        if record is None:
-            raise SubscriptionNotFound(subscription=subscription)
-        subscription_roles.require(subject, name, record)
+        record = access_subscription(name, subscription, subject, lock=True)
 
         clients = "" if force else describe_clients(topic.incarnation, subscription_id=record.subscription_id)
         if clients:

@@ -8,18 +8,17 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.access import SYSTEM_TENANT, Subject
-from scalable.domain.errors import InvalidParameter, SubscriptionNotFound, SubscriptionNotPausable
-from scalable.domain.names import TopicName, validate_part
+from scalable.domain.access import Subject
+from scalable.domain.errors import InvalidParameter, SubscriptionNotPausable
+from scalable.domain.names import TopicName
 from scalable.domain.pause_requests import PauseRequest, add_request
-from scalable.domain.replication import reject_reserved
-from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.domain.subscriptions.actions import find_own_reader
 from scalable.metadata import pauses, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
-from scalable.services.subscriptions import roles
+from scalable.services.subscriptions.access import access_subscription
 
 END_ACTOR = "pause-end"
 ENDED_PER_TRANSACTION = 100
@@ -33,8 +32,8 @@ def pause(
 
     Without `keep_longer`, the new end also replaces a later one. Raises the errors of `check_pause`.
     """
-    locked = subscriptions.lock(find(name, subscription).subscription_id)
-    _check(name, locked, until_ms, subject)
+    locked = access_subscription(name, subscription, subject, lock=True)
+    _check(name, locked, until_ms)
 
     now_ms = milliseconds(database_now())
     first, *covered = add_request(
@@ -64,15 +63,14 @@ def check_pause(
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionNotPausable,
     SubscriptionReserved or InvalidParameter.
     """
-    record = find(name, subscription)
-    _check(name, record, until_ms, subject)
+    record = access_subscription(name, subscription, subject)
+    _check(name, record, until_ms)
     return record
 
 
 def list_requests(*, name: TopicName, subscription: str, subject: Subject) -> list[PauseRequest]:
     """Return the requests that a resume would end. Raises the errors of `resume`."""
-    record = find(name, subscription)
-    roles.require(subject, name, record)
+    record = access_subscription(name, subscription, subject)
     return pauses.read_requests(record.subscription_id, now_ms=milliseconds(database_now()))
 
 
@@ -87,9 +85,7 @@ def resume(*, name: TopicName, subscription: str, subject: Subject) -> None:
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionReserved or SubscriptionForbidden.
     """
-    locked = subscriptions.lock(find(name, subscription).subscription_id)
-    roles.require(subject, name, locked)
-    _end(name, locked)
+    _end(name, access_subscription(name, subscription, subject, lock=True))
 
 
 @transaction.atomic
@@ -99,33 +95,14 @@ def remove_ended() -> None:
         _end(topic, subscriptions.get(subscription_id), actor=END_ACTOR)
 
 
-def find(name: TopicName, subscription: str) -> SubscriptionRecord:
-    """Return a subscription. Refuse those of replication links, whose names are reserved."""
-    reject_reserved(validate_part(subscription, "subscription"))
-    record = subscriptions.find(subscriptions.get_incarnation(name), subscription)
-    if record is None:
-        raise SubscriptionNotFound(subscription=subscription)
-    return record
-
-
-def _check(name: TopicName, subscription: SubscriptionRecord, until_ms: int | None, subject: Subject) -> None:
-    roles.require(subject, name, subscription)
-    _require_pausable(name, subscription)
+def _check(name: TopicName, subscription: SubscriptionRecord, until_ms: int | None) -> None:
+    engine = subscriptions.find_job_engine(subscription.subscription_id)
+    if reader := find_own_reader(name.tenant, subscription.name, engine):
+        raise SubscriptionNotPausable(
+            subscription=subscription.name, problem=reader.problem, remedy=reader.remedy
+        )
     if until_ms is not None and until_ms <= milliseconds(database_now()):
         raise InvalidParameter(parameter="untilMs", value=until_ms, problem="the end must be in the future")
-
-
-def _require_pausable(name: TopicName, subscription: SubscriptionRecord) -> None:
-    """Refuse the subscriptions whose messages are not read by consumers, and so would go on flowing."""
-    if subscription.name.startswith(REDRIVE_PREFIX) or name.tenant == SYSTEM_TENANT:
-        problem = "it is reserved for the server"
-        remedy = "Pause the subscription of an application."
-    elif engine := subscriptions.find_job_engine(subscription.subscription_id):
-        problem = f"a {engine.title()} job holds it, and reads the topic by itself"
-        remedy = "Stop the job instead. The subscription keeps its messages meanwhile."
-    else:
-        return
-    raise SubscriptionNotPausable(subscription=subscription.name, problem=problem, remedy=remedy)
 
 
 def _end(name: TopicName, locked: SubscriptionRecord, *, actor: str = "") -> None:

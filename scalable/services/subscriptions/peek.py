@@ -8,15 +8,16 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scalable.domain.attached.topics import PulsarId
-from scalable.domain.errors import BatchInvalid, SubscriptionNotFound
-from scalable.domain.names import TopicName, validate_part
+from scalable.domain.errors import BatchInvalid
+from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages
 from scalable.domain.topics import Layout
-from scalable.metadata import subscriptions, topics
+from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.decoding import Scan
+from scalable.services.subscriptions.access import access_subscription
 from scalable.services.subscriptions.backlog import (
     SegmentBacklog,
     read_backlog,
@@ -180,11 +181,8 @@ def _select_due(
 
 
 def _find(name: TopicName, subscription: str) -> tuple[SubscriptionRecord, Layout]:
-    validate_part(subscription, "subscription")
     topic = topics.read(name)
-    record = subscriptions.find(topic.incarnation, subscription)
-    if record is None:
-        raise SubscriptionNotFound(subscription=subscription)
+    record = access_subscription(name, subscription, None, incarnation=topic.incarnation, allow_reserved=True)
     return record, topic.layout
 
 

@@ -14,17 +14,16 @@ from functools import partial
 from itertools import islice
 
 from scalable.domain.access import Subject
-from scalable.domain.errors import InvalidParameter, PositionNotCopyable, SubscriptionNotFound
-from scalable.domain.names import TopicName, validate_part
+from scalable.domain.errors import InvalidParameter, PositionNotCopyable
+from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges, count_offsets, intersect_ranges, subtract_ranges
-from scalable.domain.replication import reject_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.metadata import subscriptions
 from scalable.metadata.replication import progress as progress_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.replication.progress import TopicStreams
-from scalable.services.subscriptions import key_ranges, roles
+from scalable.services.subscriptions import key_ranges
+from scalable.services.subscriptions.access import access_subscription
 from scalable.services.subscriptions.cursors import CopiedPosition
 from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.storage.registry import get_storage
@@ -46,15 +45,13 @@ def read_position(
     if source == target:
         raise InvalidParameter(parameter="positionOf", value=source, problem="name another subscription")
 
-    incarnation = subscriptions.get_incarnation(name)
-    record = _find(incarnation, source)
-    roles.require(subject, name, record)
-    kind = kind or _find(incarnation, target).type
+    record = access_subscription(name, source, subject)
+    incarnation = record.incarnation
+    kind = kind or access_subscription(name, target, subject, incarnation=incarnation).type
 
     snapshots = get_storage().read_snapshot(incarnation=incarnation, subscription=source)
     # Without this, a source that has just been deleted would look as if it had read nothing.
-    if _find(incarnation, source).subscription_id != record.subscription_id:
-        raise SubscriptionNotFound(subscription=source)
+    access_subscription(name, source, subject, subscription_id=record.subscription_id)
 
     unacknowledged = _join_key_ranges(record, snapshots)
     if record.replicated:
@@ -62,14 +59,6 @@ def read_position(
 
     _check_copyable(source, kind, snapshots, unacknowledged)
     return CopiedPosition(source, incarnation, unacknowledged, _list_warnings(record, kind))
-
-
-def _find(incarnation: int, subscription: str) -> SubscriptionRecord:
-    reject_reserved(validate_part(subscription, "subscription"))
-    record = subscriptions.find(incarnation, subscription)
-    if record is None:
-        raise SubscriptionNotFound(subscription=subscription)
-    return record
 
 
 def _join_key_ranges(source: SubscriptionRecord, snapshots: _Snapshots) -> dict[int, Ranges]:

@@ -3,16 +3,16 @@
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.access import SYSTEM_TENANT, Subject
+from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.domain.subscriptions.actions import find_own_reader
 from scalable.metadata import pauses as pause_metadata
 from scalable.metadata import rate_limits, subscriptions
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
-from scalable.services.subscriptions import pauses, roles
+from scalable.services.subscriptions.access import access_subscription
 
 
 @transaction.atomic
@@ -23,8 +23,7 @@ def set_limit(
 
     Raises the errors of `check_limit`.
     """
-    locked = subscriptions.lock(pauses.find(name, subscription).subscription_id)
-    roles.require(subject, name, locked)
+    locked = access_subscription(name, subscription, subject, lock=True)
     if messages_per_second is not None:
         _require_limitable(name, locked)
 
@@ -48,17 +47,12 @@ def check_limit(*, name: TopicName, subscription: str, subject: Subject) -> Subs
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionReserved or
     InvalidParameter.
     """
-    record = pauses.find(name, subscription)
-    roles.require(subject, name, record)
+    record = access_subscription(name, subscription, subject)
     _require_limitable(name, record)
     return record
 
 
 def _require_limitable(name: TopicName, subscription: SubscriptionRecord) -> None:
-    if subscription.name.startswith(REDRIVE_PREFIX) or name.tenant == SYSTEM_TENANT:
-        problem = "it is reserved for the server"
-    elif engine := subscriptions.find_job_engine(subscription.subscription_id):
-        problem = f"a {engine.title()} job holds it and reads the topic by itself, so limit the job instead"
-    else:
-        return
-    raise InvalidParameter(parameter="subscription", value=subscription.name, problem=problem)
+    engine = subscriptions.find_job_engine(subscription.subscription_id)
+    if reader := find_own_reader(name.tenant, subscription.name, engine):
+        raise InvalidParameter(parameter="subscription", value=subscription.name, problem=reader.problem)

@@ -37,10 +37,13 @@ def may_use(subject: Subject, scope: Scope, roles: Collection[str], known: Acces
     )
 
 
-def require(subject: Subject | None, name: TopicName, subscription: SubscriptionRecord) -> None:
-    """Raise SubscriptionForbidden unless the subject may use it. Without roles, only administrators may."""
-    if subject is not None and not _may_use(subject, name, subscription.roles):
-        raise SubscriptionForbidden(role=subject.role, subscription=subscription.name)
+def require(subject: Subject | None, name: TopicName, subscription: str, roles: Collection[str]) -> None:
+    """Raise SubscriptionForbidden unless the subject may use it. Without roles, only administrators may.
+
+    Services call this through `access_subscription`.
+    """
+    if subject is not None and not _may_use(subject, name, roles):
+        raise SubscriptionForbidden(role=subject.role, subscription=subscription)
 
 
 @transaction.atomic
@@ -69,17 +72,14 @@ def choose(
     return _parse(roles if is_admin and not joining else [subject.role, *roles])
 
 
-@transaction.atomic
 def assign(
-    subject: Subject | None, name: TopicName, subscription_id: int, roles: Collection[str]
+    subject: Subject | None, name: TopicName, locked: SubscriptionRecord, roles: Collection[str]
 ) -> SubscriptionRecord:
     """Replace a subscription's roles. The nodes then disconnect the consumers of the removed ones.
 
-    Raises SubscriptionNotFound, SubscriptionForbidden, InvalidName or InvalidParameter.
+    Raises InvalidName or InvalidParameter.
     """
-    locked = subscriptions.lock(subscription_id)
     new_roles = _parse(roles)
-    require(subject, name, locked)
     check_replacement(subject, name, new_roles)
 
     if new_roles == locked.roles:

@@ -28,12 +28,11 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import (
     InvalidParameter,
     SegmentStoreMissing,
-    SubscriptionNotFound,
     SubscriptionTypeMismatch,
     UndoUnavailable,
 )
 from scalable.domain.keyspace import bucket_hash
-from scalable.domain.names import TopicName, validate_part
+from scalable.domain.names import TopicName
 from scalable.domain.ranges import (
     Range,
     clip_ranges,
@@ -61,7 +60,8 @@ from scalable.pulsar.client import is_configured
 from scalable.services import audit
 from scalable.services.decoding import Scan
 from scalable.services.replication import progress
-from scalable.services.subscriptions import pending, roles
+from scalable.services.subscriptions import pending
+from scalable.services.subscriptions.access import access_subscription
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentBacklog,
@@ -267,10 +267,8 @@ def skip_message(
 
     Raises InvalidParameter unless the message is in the backlog, BatchInvalid, or an error of `seek`.
     """
-    validate_part(subscription, "subscription")
     topic = topics.read(name)
-    record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
-    roles.require(subject, name, record)
+    record = _access(topic, subscription, subject)
 
     # Looking the segment up in the layout rejects an unknown id.
     store = SegmentKey(topic.incarnation, topic.layout.get(segment_id).segment_id)
@@ -278,8 +276,7 @@ def skip_message(
     backlog = read_backlog(record, topic.layout)
 
     with transaction.atomic():
-        locked = subscriptions.lock(record.subscription_id)
-        roles.require(subject, name, locked)
+        locked = _access(topic, subscription, subject, lock=True, subscription_id=record.subscription_id)
         lock_cursors(locked, subscriptions.read_layout(topic.incarnation))
         _require_waiting(store, subscription, offset, bucket_hash(key_id))
 
@@ -472,11 +469,9 @@ def _plan_and_move(
     The `verb` names the audit entry. "seek" and "undo" restart the delivery at the new positions. "skip" and
     "clear_backlog" acknowledge the messages below them.
     """
-    validate_part(subscription, "subscription")
     if preview:
         topic = topics.read(name)
-        record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
-        roles.require(subject, name, record)
+        record = _access(topic, subscription, subject)
         backlog = read_backlog(record, topic.layout)
         plan = planner(topic, record, backlog)
         result = _build_result(topic, record, backlog, plan, applied=False)
@@ -486,9 +481,7 @@ def _plan_and_move(
 
     with transaction.atomic():
         topic = topics.lock(name)
-        record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
-        locked = subscriptions.lock(record.subscription_id)
-        roles.require(subject, name, locked)
+        locked = _access(topic, subscription, subject, lock=True)
 
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
@@ -610,9 +603,24 @@ def _replay_ends(plan: _Plan, backlog: Backlog) -> dict[int, int]:
     }
 
 
-def _require_seekable(record: SubscriptionRecord | None, name: str) -> SubscriptionRecord:
-    if record is None:
-        raise SubscriptionNotFound(subscription=name)
+def _access(
+    topic: TopicRecord,
+    name: str,
+    subject: Subject | None,
+    *,
+    lock: bool = False,
+    subscription_id: int | None = None,
+) -> SubscriptionRecord:
+    """Return a subscription that can be moved. That of a replication link can, to give up its backlog."""
+    record = access_subscription(
+        topic.name,
+        name,
+        subject,
+        lock=lock,
+        incarnation=topic.incarnation,
+        subscription_id=subscription_id,
+        allow_reserved=True,
+    )
     if record.type is SubscriptionType.CHECKPOINT:
         raise SubscriptionTypeMismatch(
             subscription=name, current_type=record.type.value, requested_type="STREAM or QUEUE"

@@ -13,7 +13,8 @@ from scalable.metadata import subscriptions, topics
 from scalable.metadata.pending import delete_suspects
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
-from scalable.services.subscriptions import key_ranges, pending, roles
+from scalable.services.subscriptions import key_ranges, pending
+from scalable.services.subscriptions.access import access_subscription, admit
 from scalable.services.subscriptions.cursors import Move, lock_cursors, move_cursors
 from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.services.subscriptions.reconcile import reconcile_after_seek
@@ -34,7 +35,7 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
     record = subscriptions.find_by_name(name, subscription)
     if record is None or record.type is kind:
         return
-    _check_subscription(name, record, kind, subject)
+    _check_subscription(admit(record, name, subscription, subject), kind)
 
     # A queue has one cursor per segment, so a stream's key ranges are joined first. That can read messages,
     # and so happens before the locks are taken.
@@ -48,11 +49,13 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
 
     with transaction.atomic():
         topic = topics.lock(name)
-        before = subscriptions.lock(record.subscription_id)
+        before = access_subscription(
+            name, subscription, subject, lock=True, subscription_id=record.subscription_id
+        )
         if before.type is kind:
             return
 
-        _check_subscription(name, before, kind, subject)
+        _check_subscription(before, kind)
         lock_cursors(before, topic.layout)
         _check_cursors(before)
 
@@ -79,11 +82,8 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
         events.publish(events.AssignmentChanged(after.subscription_id, topic.incarnation))
 
 
-def _check_subscription(
-    name: TopicName, subscription: SubscriptionRecord, kind: SubscriptionType, subject: Subject
-) -> None:
-    """Raise an error if the subject may not change the type, or if the subscription's use forbids it."""
-    roles.require(subject, name, subscription)
+def _check_subscription(subscription: SubscriptionRecord, kind: SubscriptionType) -> None:
+    """Raise an error if the subscription's use forbids the change."""
     if describe_clients(subscription.incarnation, subscription_id=subscription.subscription_id):
         # A subscription with consumers keeps its type, so this normally raises SubscriptionTypeMismatch. The
         # type is read again, because those consumers may just have made the same change.

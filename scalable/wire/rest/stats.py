@@ -6,7 +6,7 @@ from scalable.domain.subscriptions.jobs import Engine
 from scalable.wire.rest.autoscaling import EffectivePolicy
 from scalable.wire.rest.common import FigureFlags, HashRange, Page, SegmentState, SubscriptionKind
 from scalable.wire.rest.diagnosis import Diagnosed
-from scalable.wire.rest.subscriptions import Pause, SubscriptionStats
+from scalable.wire.rest.subscriptions import Pause, SubscriptionActions, SubscriptionStats
 
 
 class LayoutSegmentLoad(TypedDict):
@@ -262,7 +262,7 @@ class StreamJob(TypedDict):
     finished: NotRequired[bool]
 
 
-class SubscriptionSummary(Diagnosed, FigureFlags):
+class SubscriptionSummary(Diagnosed, FigureFlags, SubscriptionActions):
     """A subscription. `lagMs` is the age of its oldest unacknowledged message.
 
     If `lagExact` is false, as it can be for an attached topic, the message is at least that old.

@@ -2,6 +2,7 @@
 
 from typing import Literal, NotRequired, TypedDict
 
+from scalable.domain.subscriptions.actions import Action
 from scalable.domain.subscriptions.blocked_keys import KeyState, WaitReason
 from scalable.domain.subscriptions.pauses import WarningCode
 from scalable.domain.subscriptions.pending import Bound
@@ -227,7 +228,21 @@ class LastMove(TypedDict):
     skipped: NotRequired[int]
 
 
-class SubscriptionDetails(SubscriptionStats):
+class RefusedActions(TypedDict):
+    """Actions that the caller cannot take on a subscription, and why."""
+
+    actions: list[Action]
+    reason: str
+
+
+class SubscriptionActions(TypedDict):
+    """What the caller can do with a subscription. `configure` changes its other settings and its roles."""
+
+    allowedActions: NotRequired[list[Action]]
+    refusedActions: NotRequired[list[RefusedActions]]
+
+
+class SubscriptionDetails(SubscriptionStats, SubscriptionActions):
     """A subscription and its key ranges. If `blockedLimitReached` names a limit, healthy keys wait too."""
 
     keyRanges: list[KeyRangeStats]

@@ -102,6 +102,43 @@ def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
     assert Rest("billing").call(method, BILLING + path, body).status_code in {200, 204}
 
 
+def list_refusals(role: str, name: str = "billing") -> dict[str, str]:
+    """Return the reason of each refused action. The details and both lists must agree."""
+    rest = Rest(role)
+    summaries = rest.json(f"{TOPIC}/stats/summary")["subscriptions"]
+    found = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
+    details = rest.json(f"{TOPIC}/subscriptions/{name}")
+
+    for row in [row for row in (*summaries, *found) if row["name"] == name]:
+        assert row["allowedActions"] == details["allowedActions"]
+        assert row["refusedActions"] == details["refusedActions"]
+    refusals = {action: group["reason"] for group in details["refusedActions"] for action in group["actions"]}
+    assert refusals.keys().isdisjoint(details["allowedActions"])
+    return refusals
+
+
+def test_subscription_says_which_actions_the_caller_can_take(settings) -> None:
+    grants.grant(scope=Scope("public"), role="viewer", actions=["lookup"], actor="test")
+    Rest("billing").call("PUT", BILLING)
+
+    assert list_refusals("billing") == {}
+    assert list_refusals("stranger")["pause"] == "Subscription billing does not belong to role stranger."
+    assert list_refusals("viewer")["delete"] == "Role viewer lacks the consume permission."
+    assert Rest("stranger").json(BILLING)["allowedActions"] == []
+
+    settings.SCALABLE_READ_ONLY = True
+    assert list_refusals("billing")["seek"] == "This server is read-only."
+
+
+def test_subscription_of_a_job_cannot_be_moved_paused_or_limited() -> None:
+    Rest("billing").call("PUT", f"{BILLING}/checkpoint", {**checkpoint(), "engine": "flink"})
+
+    refusals = list_refusals("billing")
+    assert "Flink job holds it" in refusals["pause"]
+    assert {"seek", "skip", "clearBacklog", "undo", "limitRate"} < refusals.keys()
+    assert "delete" not in refusals
+
+
 def test_owner_shares_a_subscription_but_cannot_leave_it() -> None:
     billing, stranger = Rest("billing"), Rest("stranger")
     billing.call("PUT", BILLING)

@@ -18,24 +18,26 @@ import { textPreview } from "../messages/values.js";
 import { peerWarning } from "../replication/shared_progress.js";
 import { disconnectButton } from "../subscriptions/disconnect.js";
 import { rateLimitButton } from "../subscriptions/rate_limit.js";
+import { refusal } from "../subscriptions/refusals.js";
 
 const keysByProblem = new Map();
 /** @param {Api.Problem["details"]} problem */
 const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
 
-/** @param {Api.Problem} problem */
+/** @param {Api.Problem & Api.SubscriptionActions} problem */
 export function lagFixes(problem) {
   const { topic, subscription, details } = problem;
   const link = (label, tab, query) => button(label, { href: topicUrl(topic, tab, query) });
+  const disabledReason = refusal(problem, "configure");
   const change = (label, onclick, variant = "primary") =>
-    button(label, { variant, permission: "consume", scope: topic, onclick });
+    button(label, { variant, permission: "consume", scope: topic, disabledReason, onclick });
   const isOpen = config.topic === topic && params.get("subscription") === subscription;
   const manage = !isOpen && link("Manage subscription", "subscriptions", { subscription });
   const consumer = link("View consumer", "subscriptions", { subscription, consumer: details.consumer });
   const disconnect =
     details.consumer &&
     !isAttached(topic) &&
-    disconnectButton({ topic, subscription, consumer: details.consumer });
+    disconnectButton({ topic, subscription, consumer: details.consumer }, { disabledReason });
   const message = can("read", topic) && link("View message", "messages", { message: messageId(details) });
   const blocked =
     !isOpen && can("read", topic) && link("View blocked keys", "subscriptions", { subscription });

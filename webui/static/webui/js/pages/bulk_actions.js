@@ -35,6 +35,7 @@ import { clearRequest } from "../subscriptions/clear.js";
 import { pauseAction, resumeAction } from "../subscriptions/pause.js";
 import { resetAction } from "../subscriptions/reset.js";
 import { undoAction } from "../subscriptions/undo.js";
+import { refusal } from "../subscriptions/refusals.js";
 
 const MAX_LISTED_NAMES = 10_000;
 
@@ -330,7 +331,7 @@ export const subscriptionActions = {
       permission: "consume",
       danger: true,
       description: "These subscriptions will skip all their unacknowledged messages.",
-      skipReason: ({ name }) => describeInternal(name),
+      skipReason: (row) => describeInternal(row.name) || refusal(row, "clearBacklog"),
       previewRow: previewClearing,
       preview: bulkPeerWarning,
       request: (subscription, _, previewed) => clearRequest(subscription, previewed?.move),
@@ -344,7 +345,7 @@ export const subscriptionActions = {
         "The subscriptions lose their positions, and retention may then delete their backlogs. You cannot undo this.",
       fields: [forceField("Disconnect their consumers")],
       previewRow: async (subscription) => ({ note: describeUse(subscription) }),
-      skipReason: ({ name }) => describeInternal(name),
+      skipReason: (row) => describeInternal(row.name) || refusal(row, "delete"),
       request: (subscription, query) => ({ method: "DELETE", path: subscriptionPath(subscription), query }),
     },
   ],

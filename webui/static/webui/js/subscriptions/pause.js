@@ -2,8 +2,9 @@
 
 import { conflictError } from "../admin/change_list.js";
 import { actionDialog, api, banner, button, config, format, h, toast } from "../kit/index.js";
-import { describePause, isInternal, jobLabel } from "../stats/subscriptions.js";
+import { describePause, isInternal } from "../stats/subscriptions.js";
 import { showResumePreview, toneOf, warningBanners } from "./pause_warnings.js";
+import { refusal } from "./refusals.js";
 
 const MINUTE_MS = 60_000;
 const PAUSE_EFFECT = "Consumers stay connected, and finish the messages that they have started.";
@@ -98,10 +99,6 @@ const previewResume = (subscription) =>
 const previewPause = (subscription, values, keepLonger = true) =>
   api.send(pauseRequest(subscription, values, { keepLonger, preview: true }));
 
-/** Say what keeps a subscription from being paused, if anything. @param {Api.SubscriptionSummary} row */
-const findObstacle = ({ name, job, consumerCount }) =>
-  (isInternal(name) && "reserved") || (job && consumerCount === 0 && jobLabel(job));
-
 // One subscription
 
 /** @param {?{untilMs: ?number}} [pause] */
@@ -187,13 +184,11 @@ function openResume(subscription) {
 /** A paused subscription has its buttons in `pauseBanner`. @param {Api.SubscriptionSummary} subscription */
 export function pauseButton(subscription) {
   if (subscription.pause || isInternal(subscription.name)) return null;
-  const job = findObstacle(subscription);
   return button("Pause…", {
     key: "pause",
     needs: "pause",
-    permission: "consume",
     icon: "pause",
-    disabledReason: job && `A ${job} reads the topic by itself. Stop the job instead.`,
+    disabledReason: refusal(subscription, "pause"),
     onclick: () => openPause(subscription),
   });
 }
@@ -208,11 +203,11 @@ export function pauseBanner(subscription) {
       "div",
       { class: "row" },
       button(subscription.pause.untilMs ? "Change end…" : "Set an end…", {
-        permission: "consume",
+        disabledReason: refusal(subscription, "pause"),
         onclick: () => openPause(subscription),
       }),
       button("Resume…", {
-        permission: "consume",
+        disabledReason: refusal(subscription, "resume"),
         icon: "play",
         variant: "primary",
         onclick: () => openResume(subscription),
@@ -269,7 +264,7 @@ export const pauseAction = {
     return pauseFields();
   },
   keepsSelection: true,
-  skipReason: findObstacle,
+  skipReason: (row) => refusal(row, "pause"),
   request: (subscription, values) => pauseRequest(subscription, values, { keepLonger: true }),
   previewRow,
   preview: summarizePauses,
@@ -297,7 +292,7 @@ export const resumeAction = {
   permission: "consume",
   description: "These subscriptions will receive messages again, starting with their backlogs.",
   keepsSelection: true,
-  skipReason: findObstacle,
+  skipReason: (row) => refusal(row, "resume"),
   request: resumeRequest,
   previewRow: previewResumeRow,
   preview: summarizeResumes,

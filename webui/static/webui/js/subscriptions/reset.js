@@ -4,6 +4,7 @@ import { api, banner, format, h } from "../kit/index.js";
 import { bulkPeerWarning } from "../replication/shared_progress.js";
 import { describeInternal } from "../stats/subscriptions.js";
 import { clearRequest } from "./clear.js";
+import { refusal } from "./refusals.js";
 
 const MINUTE_MS = 60_000;
 
@@ -157,7 +158,7 @@ export const resetAction = {
     return resetFields({ ...RESET_STARTS, latest: "The next new message" }, "time");
   },
   keepsSelection: true,
-  skipReason: ({ name, type }) => describeInternal(name) || (type === "CHECKPOINT" && "checkpoint group"),
+  skipReason: (row) => describeInternal(row.name) || refusal(row, "seek"),
   request: (subscription, values, previewed) =>
     values.start === "latest"
       ? clearRequest(subscription, previewed?.move)

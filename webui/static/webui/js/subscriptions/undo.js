@@ -3,6 +3,7 @@
 import { api, banner, format, h } from "../kit/index.js";
 import { describeInternal } from "../stats/subscriptions.js";
 import { harmBanner } from "./reset.js";
+import { refusal } from "./refusals.js";
 
 const MINUTE_MS = 60_000;
 const KINDS = { seek: "Reset", clear_backlog: "Backlog cleared", skip: "Messages skipped" };
@@ -79,7 +80,7 @@ export const undoAction = {
     },
   ],
   keepsSelection: true,
-  skipReason: ({ name, type }) => describeInternal(name) || (type === "CHECKPOINT" && "checkpoint group"),
+  skipReason: (row) => describeInternal(row.name) || refusal(row, "undo"),
   request: (subscription) => undoRequest(subscription, {}),
   async send(subscription) {
     const movedAtMs = previewedMoves.get(subscription);

@@ -18,6 +18,7 @@ import {
 import { messageId, textPreview } from "../messages/values.js";
 import { consumerLink } from "./key_ranges.js";
 import { topic } from "./store.js";
+import { refusal } from "../subscriptions/refusals.js";
 
 const MAX_WAITS = 5;
 const STATES = {
@@ -35,9 +36,11 @@ const WAITS = {
 };
 
 let subscription = null;
+/** @type {?Api.SubscriptionDetails} */
+let shownDetails = null;
 let table;
 
-const action = (label, onclick) => button(label, { permission: "consume", onclick });
+const action = (label, onclick) => button(label, { disabledReason: refusal(shownDetails, "retryKeys"), onclick });
 const detail = (content) => content && h("p", { class: "muted small nowrap" }, content);
 
 /** @param {string} name @param {Api.BlockedKey} key */
@@ -146,6 +149,7 @@ function describeWaits({ blockedLimitReached, acknowledgementWaits: waits }) {
  */
 export function showBlockedKeys(name, stats) {
   const previous = subscription;
+  shownDetails = stats ?? null;
   subscription = stats?.blockedKeys > 0 ? name : null;
   render(byId("subscription-waits"), stats && describeWaits(stats));
   byId("blocked").hidden = subscription === null;

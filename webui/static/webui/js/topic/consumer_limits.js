@@ -3,6 +3,7 @@
 import { openEditor } from "../admin/settings.js";
 import { api, button, format, isAttached, toast } from "../kit/index.js";
 import { topic } from "./store.js";
+import { refusal } from "../subscriptions/refusals.js";
 
 /** @param {string} subscription @param {string} name The setting. */
 async function openLimit(subscription, name) {
@@ -17,7 +18,8 @@ async function openLimit(subscription, name) {
 }
 
 /** @param {Api.SubscriptionSummary} summary */
-export function consumerLimitButtons({ name, minConsumers = 1, maxConsumers }) {
+export function consumerLimitButtons(summary) {
+  const { name, minConsumers = 1, maxConsumers } = summary;
   if (isAttached(topic.name)) return null;
 
   const labels = {
@@ -27,7 +29,7 @@ export function consumerLimitButtons({ name, minConsumers = 1, maxConsumers }) {
   return Object.entries(labels).map(([setting, label]) =>
     button(label, {
       variant: "quiet",
-      permission: "consume",
+      disabledReason: refusal(summary, "configure"),
       onclick: () => openLimit(name, setting).catch((error) => toast(error.message, "danger")),
     }),
   );

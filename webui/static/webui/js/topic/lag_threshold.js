@@ -4,6 +4,7 @@ import { openEditor, UNLIMITED } from "../admin/settings.js";
 import { api, button, format, toast } from "../kit/index.js";
 import { isInternal } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
+import { refusal } from "../subscriptions/refusals.js";
 
 /** A threshold beyond this multiple of the largest lag would flatten the chart. */
 const MAX_LINE_RATIO = 4;
@@ -21,14 +22,15 @@ async function openLagThreshold(name) {
 }
 
 /** @param {Api.SubscriptionSummary} subscription */
-export function lagThresholdButton({ name, lagThresholdSeconds: seconds }) {
+export function lagThresholdButton(subscription) {
+  const { name, lagThresholdSeconds: seconds } = subscription;
   if (isInternal(name) || seconds === undefined) return null;
 
   const label = seconds === UNLIMITED ? "No lag alert…" : `Alert after ${format.duration(seconds * 1000)}…`;
   return button(label, {
     variant: "quiet",
     icon: "bell",
-    permission: "consume",
+    disabledReason: refusal(subscription, "configure"),
     onclick: () => openLagThreshold(name).catch((error) => toast(error.message, "danger")),
   });
 }

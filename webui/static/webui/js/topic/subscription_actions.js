@@ -35,6 +35,7 @@ import { rateLimitButton } from "../subscriptions/rate_limit.js";
 import { RESET_STARTS, resetFields, resetTime, timeField } from "../subscriptions/reset.js";
 import { describeLastMove, undoRequest } from "../subscriptions/undo.js";
 import { topic } from "./store.js";
+import { refusal } from "../subscriptions/refusals.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
 const isStoredHere = () => !config.attached;
@@ -175,11 +176,6 @@ export function openCreateSubscription(names) {
 export function subscriptionButtons(subscription, replication) {
   const { name, type, exclusive } = subscription;
   if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });
-  /** @type {import("../kit/components.js").ButtonOptions} */
-  const move = {
-    permission: topic.subscriptionPermission,
-    disabledReason: type === "CHECKPOINT" && "The application sets the position of a checkpoint group.",
-  };
   const report = (error) => toast(error.message, "danger");
 
   return [
@@ -195,20 +191,22 @@ export function subscriptionButtons(subscription, replication) {
       icon: "mail",
       needs: "readMessages",
       href: topic.url("messages", { nextOf: name }),
-      disabledReason: can("read") ? move.disabledReason : `Requires the read permission on ${topic.name}.`,
+      disabledReason: can("read")
+        ? type === "CHECKPOINT" && "The application sets the position of a checkpoint group."
+        : `Requires the read permission on ${topic.name}.`,
     }),
     pauseButton(subscription),
     !subscription.rateLimit && !isInternal(name) && rateLimitButton(subscription, "Limit rate…"),
     button("Reset…", {
-      ...move,
+      disabledReason: refusal(subscription, "seek"),
       needs: "seek",
       icon: "rotate-ccw",
       onclick: () => openReset(name).catch(report),
     }),
     menu("More", [
-      button("Skip…", { ...move, needs: "skip", icon: "skip-forward", onclick: () => openSkip(name) }),
+      button("Skip…", { disabledReason: refusal(subscription, "skip"), needs: "skip", icon: "skip-forward", onclick: () => openSkip(name) }),
       button("Clear backlog…", {
-        ...move,
+        disabledReason: refusal(subscription, "clearBacklog"),
         needs: "clearBacklog",
         icon: "eraser",
         onclick: () => openClear(name),
@@ -216,13 +214,13 @@ export function subscriptionButtons(subscription, replication) {
       isStoredHere() &&
         type === "STREAM" &&
         button(exclusive ? "Share segments…" : "Make exclusive…", {
-          permission: "consume",
+          disabledReason: refusal(subscription, "configure"),
           icon: "columns-3",
           onclick: () => openSetExclusive(topic.name, name, !exclusive),
         }),
       isStoredHere() &&
         button("Roles…", {
-          permission: "consume",
+          disabledReason: refusal(subscription, "configure"),
           icon: "key-round",
           onclick: () => openRoles(name).catch(report),
         }),
@@ -232,7 +230,7 @@ export function subscriptionButtons(subscription, replication) {
       !isInternal(name) && button("View the application", { icon: "boxes", href: applicationUrl(name) }),
       button("Delete…", {
         needs: "deleteSubscription",
-        permission: topic.subscriptionPermission,
+        disabledReason: refusal(subscription, "delete"),
         icon: "trash-2",
         variant: "danger",
         onclick: () => openDelete(name),
@@ -452,14 +450,18 @@ function openMove(name, endpoint, { query, subject, ...action }) {
 
 const isShrinking = ({ backlogBefore, backlogAfter }) => backlogAfter < backlogBefore;
 
-/** Name a subscription's last move, with a button that undoes it. @param {string} name @param {?Api.LastMove} move */
-export function lastMove(name, move) {
+/**
+ * Name a subscription's last move, with a button that undoes it.
+ * @param {string} name @param {Api.SubscriptionDetails} details
+ */
+export function lastMove(name, details) {
+  const move = details.lastMove;
   if (!move) return null;
   return h(
     "span",
     { class: "row" },
     h("span", { class: "muted" }, `· ${describeLastMove(move)}`),
-    button("Undo…", { permission: "consume", icon: "history", onclick: () => openUndo(name) }),
+    button("Undo…", { disabledReason: refusal(details, "undo"), icon: "history", onclick: () => openUndo(name) }),
   );
 }
 

@@ -29,6 +29,7 @@ import { consumerLink, foldKeyRanges, hashShare, mountKeyRanges, showKeyRanges }
 import { lagThresholdButton, lagThresholdLines } from "./lag_threshold.js";
 import { topic } from "./store.js";
 import { lastMove, subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
+import { refusal } from "../subscriptions/refusals.js";
 
 const PAGE_SIZE = 10;
 const MAX_LISTED = 6;
@@ -72,7 +73,7 @@ export function mountSubscriptionDetail() {
 /** @param {Api.ConsumerStats} row */
 function consumerAction({ consumerName: consumer, registeredAtMs, clientId }) {
   const target = { topic: topic.name, subscription: shownSummary.name, consumer, registeredAtMs, clientId };
-  return disconnectButton(target, { variant: "quiet", "aria-label": `Disconnect ${consumer}` });
+  return disconnectButton(target, { variant: "quiet", disabledReason: refusal(shownSummary, "disconnect"), "aria-label": `Disconnect ${consumer}` });
 }
 
 function mountConsumers() {
@@ -164,7 +165,7 @@ function describeLosses({ missedMessages, skippedMessages }) {
 function showStats(name, stats) {
   render(
     byId("subscription-roles"),
-    supports("consume") && [subscriptionRoles({ name, roles: stats.roles }), lastMove(name, stats.lastMove)],
+    supports("consume") && [subscriptionRoles({ name, roles: stats.roles }), lastMove(name, stats)],
   );
   render(
     byId("leader"),
@@ -256,7 +257,7 @@ export function showSubscription(summary) {
     byId("subscription-problem"),
     summary && pauseBanner(summary),
     summary && rateLimitBanner(summary),
-    problem && problemBanner(problem),
+    problem && problemBanner({ ...problem, refusedActions: summary.refusedActions }),
   );
   if (summary) {
     showHeader();
