@@ -5,9 +5,7 @@ from dataclasses import dataclass
 
 from scalable.domain.quotas import Quota
 from scalable.domain.sizing import estimate_clear_seconds
-from scalable.domain.subscriptions.pauses import PauseWarning
-
-MAX_MESSAGES_PER_SECOND = 10_000_000
+from scalable.domain.units import DURATION
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,38 +19,33 @@ class RateLimitPlan:
     holds_pruning: bool
     is_replicated: bool
 
-    @property
-    def falls_behind(self) -> bool:
-        return self.msg_rate_in is not None and self.msg_rate_in >= self.messages_per_second
 
-    @property
-    def clears_in_seconds(self) -> int | None:
-        if self.backlog is None or self.msg_rate_in is None:
-            return None
-        return estimate_clear_seconds(
-            backlog=self.backlog, ack_rate=self.messages_per_second, msg_rate_in=self.msg_rate_in
-        )
+def list_consequences(plan: RateLimitPlan) -> Iterator[str]:
+    """Each continues "This change"."""
+    rate = plan.messages_per_second
+    falls_behind = plan.msg_rate_in is not None and plan.msg_rate_in >= rate
 
-
-def find_warnings(plan: RateLimitPlan) -> Iterator[PauseWarning]:
     ttl_seconds = plan.quota.message_ttl_seconds
-    longest_wait_seconds = (plan.backlog or 0) / plan.messages_per_second
-    if ttl_seconds is not None and (plan.falls_behind or longest_wait_seconds >= ttl_seconds):
-        yield PauseWarning(
-            "messages_expire", "At this rate, the topic's message TTL deletes unread messages."
-        )
+    if ttl_seconds is not None and (falls_behind or (plan.backlog or 0) / rate >= ttl_seconds):
+        yield "is so slow that the topic's message TTL deletes unread messages"
 
-    if plan.falls_behind:
-        cause = f"About {plan.msg_rate_in:,.0f} messages arrive per second, so the backlog keeps growing."
-        yield PauseWarning("falls_behind", cause)
-        if not plan.holds_pruning:
-            yield PauseWarning("not_retained", "Retention can then delete unread messages.")
-        elif plan.quota.limits_topic_size and plan.quota.action == "reject":
-            yield PauseWarning(
-                "producers_rejected", "Once it fills the topic's quota, producers are rejected."
-            )
-        elif plan.quota.limits_topic_size:
-            yield PauseWarning("messages_dropped", "Once it fills the topic's quota, messages are dropped.")
+    if falls_behind:
+        growth = f"lets the backlog grow, because about {plan.msg_rate_in:,.0f} messages arrive per second"
+        yield growth + _describe_end_of_growth(plan)
+    elif plan.backlog and plan.msg_rate_in is not None:
+        seconds = estimate_clear_seconds(backlog=plan.backlog, ack_rate=rate, msg_rate_in=plan.msg_rate_in)
+        if seconds:
+            rounded_seconds = seconds if seconds < 120 else seconds // 60 * 60
+            yield f"needs at least {DURATION.format(rounded_seconds)} for the backlog of {plan.backlog:,}"
 
     if plan.is_replicated:
-        yield PauseWarning("local", "The limit applies only here, and not on the topic's peers.")
+        yield "applies only here, and not on the topic's peers"
+
+
+def _describe_end_of_growth(plan: RateLimitPlan) -> str:
+    if not plan.holds_pruning:
+        return ". Retention can then delete unread messages"
+    if not plan.quota.limits_topic_size:
+        return ""
+    outcome = "producers are rejected" if plan.quota.action == "reject" else "messages are dropped"
+    return f". Once it fills the topic's quota, {outcome}"

@@ -117,6 +117,11 @@ def increment_version() -> int:
     return int(version)
 
 
+def read_version() -> int:
+    [(version,)] = prepared.execute("SELECT coalesce(max(version), 0) FROM scalable_pauseversion", [])
+    return int(version)
+
+
 def read_state(node_id: uuid.UUID) -> PauseState:
     [row] = prepared.execute(_STATE, {"node_id": node_id})
     paused_ids, has_ended, version, confirmed_version, lacks_prefetch_limits, rate_limits = row

@@ -1,10 +1,9 @@
-"""Predict what a pause or a rate limit would cost, from the topic's limits and its last measured rate."""
+"""Predict what a pause would cost, from the topic's limits and its last measured rate."""
 
 from django.conf import settings
 
 from scalable.domain.access import Subject
 from scalable.domain.names import TopicName
-from scalable.domain.rate_limits import RateLimitPlan
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.pauses import PausePlan
 from scalable.metadata import pauses as pause_metadata
@@ -15,11 +14,8 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import quotas
 from scalable.services.limits import measure_tenant
 from scalable.services.stats.collector import measure
-from scalable.services.stats.local_measurements import measure_rates
 from scalable.services.stats.subscriptions import subscription_stats
-from scalable.services.subscriptions.backlog import count_backlog
 from scalable.services.subscriptions.pauses import check_pause
-from scalable.services.subscriptions.rate_limits import check_limit
 
 
 def plan_pause(*, name: TopicName, subscription: str, until_ms: int | None, subject: Subject) -> PausePlan:
@@ -43,23 +39,6 @@ def plan_pause(*, name: TopicName, subscription: str, until_ms: int | None, subj
         holds_pruning=record.holds_pruning,
         is_replicated=record.replicated,
         prefetched_messages=_estimate_prefetched(name, record),
-    )
-
-
-def plan_rate_limit(
-    *, name: TopicName, subscription: str, messages_per_second: int, subject: Subject
-) -> RateLimitPlan:
-    """Describe a limit that would begin now. Raises the errors of `check_limit`."""
-    record = check_limit(name=name, subscription=subscription, subject=subject)
-    rates = measure_rates([record.incarnation], now_ms=milliseconds(database_now()))
-
-    return RateLimitPlan(
-        messages_per_second=messages_per_second,
-        backlog=count_backlog(record),
-        msg_rate_in=rates[record.incarnation].msg_rate_in,
-        quota=quota_metadata.read(record.incarnation).quota,
-        holds_pruning=record.holds_pruning,
-        is_replicated=record.replicated,
     )
 
 

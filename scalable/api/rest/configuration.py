@@ -9,6 +9,7 @@ from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import BACKEND_ERRORS, NAMESPACE, SUBSCRIPTION, TOPIC, Identifier, PageQuery
 from scalable.api.rest.effects import serialize_effect
 from scalable.api.rest.router import Router
+from scalable.api.rest.waiting import pause_and_confirm
 from scalable.domain.access import Permission, Subject
 from scalable.domain.configuration.changes import (
     MAX_CHANGES,
@@ -20,6 +21,7 @@ from scalable.domain.configuration.changes import (
 )
 from scalable.domain.configuration.history import PastChange
 from scalable.domain.configuration.settings import (
+    RATE_LIMIT,
     SETTINGS,
     Setting,
     SettingLevel,
@@ -36,6 +38,7 @@ from scalable.domain.errors import (
     OwnedByPulsar,
     PolicyInvalid,
     PulsarNotConfigured,
+    RateLimitUnconfirmed,
     ScalingWindowEnded,
     SubscriptionForbidden,
     SubscriptionNotFound,
@@ -44,6 +47,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import NamespaceName, SettingScope, TopicName, validate_part
+from scalable.metadata import pauses
 from scalable.metadata.audit import AuditRecord
 from scalable.services.configuration import changes, history
 from scalable.services.configuration.changes import Outcome, Report
@@ -75,6 +79,7 @@ CHANGE_ERRORS = (
     NamespaceDeleting,
     ChangeConflict,
     ChangeHarmful,
+    RateLimitUnconfirmed,
 )
 
 
@@ -206,9 +211,30 @@ def apply_changes(query: ApplyChangesQuery, body: ChangeListBody, subject: Subje
 
     if query.preview:
         return serialize_report(changes.preview(changes=listed, subject=subject))
-    return serialize_report(
-        changes.apply(changes=listed, subject=subject, allow_disruption=body.allow_disruption)
-    )
+    report = changes.apply(changes=listed, subject=subject, allow_disruption=body.allow_disruption)
+    return serialize_report(wait_for_nodes(report))
+
+
+def wait_for_nodes(report: Report) -> Report:
+    """Wait until every node applies the list's rate limits, because the caller may start a replay next.
+
+    That includes unchanged limits, so that a caller can repeat a list until it is confirmed.
+    """
+    limits = {
+        index: outcome
+        for index, outcome in enumerate(report.outcomes)
+        if outcome.change.setting is RATE_LIMIT
+        and outcome.change.new is not None
+        and outcome.status in {"applied", "unchanged"}
+    }
+    if report.error or not limits or pause_and_confirm(pauses.read_version):
+        return report
+
+    index, outcome = limits.popitem()
+    outcome.status = "failed"
+    error = RateLimitUnconfirmed(subscription=outcome.change.subscription)
+    error.fields["changeIndex"] = index
+    return Report(report.outcomes, error)
 
 
 def serialize_report(report: Report) -> rest.ChangeReport:

@@ -7,7 +7,7 @@ from msgspec import UNSET, UnsetType
 from scalable.api.core.json_limits import JsonLimit
 from scalable.api.core.parsing import Query
 from scalable.api.rest.common import NAMESPACE
-from scalable.api.rest.configuration import CHANGE_ERRORS, CONFIGURATION, serialize_report
+from scalable.api.rest.configuration import CHANGE_ERRORS, CONFIGURATION, serialize_report, wait_for_nodes
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.configuration.documents.model import MAX_VALUES
@@ -88,8 +88,8 @@ def apply_config(
         if query.preview:
             report = changes.preview(changes=plan.changes, subject=subject, is_observer=is_observer)
         else:
-            report = changes.apply(
-                changes=plan.changes, subject=subject, allow_disruption=query.allow_disruption
+            report = wait_for_nodes(
+                changes.apply(changes=plan.changes, subject=subject, allow_disruption=query.allow_disruption)
             )
 
     return {

@@ -1,20 +1,15 @@
-"""Pause, slow down and resume the delivery to subscriptions."""
+"""Pause and resume the delivery to subscriptions."""
 
 from functools import partial
-from typing import Annotated
 
-from msgspec import Meta
-
-from scalable.api.core.parsing import Body, Query
+from scalable.api.core.parsing import Query
 from scalable.api.rest.common import SUBSCRIPTION, PreviewQuery, TimeMs
 from scalable.api.rest.router import Router
 from scalable.api.rest.waiting import pause_and_confirm
-from scalable.domain import rate_limits
 from scalable.domain.access import Permission, Subject
 from scalable.domain.capabilities import Capability
 from scalable.domain.errors import (
     PauseUnconfirmed,
-    RateLimitUnconfirmed,
     SubscriptionForbidden,
     SubscriptionNotFound,
     SubscriptionNotPausable,
@@ -24,9 +19,8 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.pause_requests import warn_of_pause, warn_of_resume
 from scalable.domain.subscriptions.pauses import Pause, WarningCode, find_warnings
-from scalable.services.pause_warnings import plan_pause, plan_rate_limit
+from scalable.services.pause_warnings import plan_pause
 from scalable.services.subscriptions import pauses
-from scalable.services.subscriptions.rate_limits import set_limit
 from scalable.wire import rest
 
 api = Router("Subscriptions")
@@ -103,58 +97,6 @@ def resume_subscription(
 
     pauses.resume(name=topic, subscription=subscription, subject=subject)
     return None
-
-
-class RateLimitQuery(Query):
-    preview: bool = False
-
-
-class RateLimitBody(Body):
-    """The limit applies to all consumers of the subscription together, on all nodes."""
-
-    messages_per_second: Annotated[int, Meta(ge=1, le=rate_limits.MAX_MESSAGES_PER_SECOND)]
-
-
-@api.put(
-    f"{SUBSCRIPTION}/rateLimit",
-    Permission.CONSUME,
-    errors=[*ERRORS, SubscriptionReserved, RateLimitUnconfirmed],
-    audit="subscription.rate_limit",
-    needs=Capability.LIMIT_RATE,
-)
-def set_rate_limit(
-    topic: TopicName, subscription: str, query: RateLimitQuery, body: RateLimitBody, subject: Subject
-) -> rest.RateLimitPreview | None:
-    """Limit the delivery rate of a subscription, and wait until every node applies the limit."""
-    rate = body.messages_per_second
-    if query.preview:
-        plan = plan_rate_limit(
-            name=topic, subscription=subscription, messages_per_second=rate, subject=subject
-        )
-        return {
-            "warnings": [{"code": code, "message": text} for code, text in rate_limits.find_warnings(plan)],
-            "msgBacklog": plan.backlog,
-            "clearsInSeconds": plan.clears_in_seconds,
-        }
-
-    limit = partial(
-        set_limit, name=topic, subscription=subscription, messages_per_second=rate, subject=subject
-    )
-    if not pause_and_confirm(limit):
-        raise RateLimitUnconfirmed(subscription=subscription)
-    return None
-
-
-@api.delete(
-    f"{SUBSCRIPTION}/rateLimit",
-    Permission.CONSUME,
-    errors=[*ERRORS, SubscriptionReserved],
-    audit="subscription.rate_limit",
-    needs=Capability.LIMIT_RATE,
-)
-def remove_rate_limit(topic: TopicName, subscription: str, subject: Subject) -> None:
-    """Remove the rate limit of a subscription, if it has one."""
-    set_limit(name=topic, subscription=subscription, messages_per_second=None, subject=subject)
 
 
 def serialize_pause(pause: Pause | None) -> rest.Pause | None:

@@ -93,7 +93,7 @@ def remove_setting(
     preview: bool,
     allow_disruption: bool,
 ) -> None:
-    """Make a namespace, topic or subscription inherit a setting."""
+    """Make a namespace, topic or subscription inherit a setting, or remove a rate limit."""
     change: rest.SettingChange = {
         "target": target.path,
         "subscription": subscription,

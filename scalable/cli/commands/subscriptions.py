@@ -409,47 +409,6 @@ def _describe_namesake(row: rest.ConsumerStats) -> str:
     return f"  {option}  ({row['address'] or 'unknown host'}, since {format_timestamp(joined_at_ms)})"
 
 
-@subscriptions.command("set-rate-limit")
-@topic_argument
-@subscription_option
-@click.argument("messages_per_second", type=click.IntRange(1))
-@preview_option
-@with_admin
-def set_rate_limit(
-    invocation: Invocation,
-    admin: Admin,
-    topic: TopicName,
-    subscription: str,
-    messages_per_second: int,
-    preview: bool,
-) -> None:
-    """Limit the delivery to all consumers together."""
-    predicted = admin.set_rate_limit(topic, subscription, messages_per_second, preview=True)
-    if preview:
-        invocation.output.document(predicted)
-        return
-
-    admin.set_rate_limit(topic, subscription, messages_per_second)
-    invocation.output.done(
-        f"Limited {subscription} to {messages_per_second:,} msg/s",
-        topic=str(topic),
-        subscription=subscription,
-        rateLimit=messages_per_second,
-    )
-    for warning in predicted["warnings"] if predicted else []:
-        invocation.output.warn(warning["message"])
-
-
-@subscriptions.command("remove-rate-limit")
-@topic_argument
-@subscription_option
-@with_admin
-def remove_rate_limit(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
-    """Deliver as fast as the consumers can take it."""
-    admin.remove_rate_limit(topic, subscription)
-    invocation.output.done(f"{subscription} has no rate limit", topic=str(topic), subscription=subscription)
-
-
 @subscriptions.command("set-exclusive")
 @topic_argument
 @subscription_option

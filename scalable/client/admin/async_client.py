@@ -208,8 +208,6 @@ class AsyncAdmin:
     list_subscriptions = _to_async(Admin.list_subscriptions)
     get_subscription = _to_async(Admin.get_subscription)
     pause_subscription = _to_async(Admin.pause_subscription)
-    set_rate_limit = _to_async(Admin.set_rate_limit)
-    remove_rate_limit = _to_async(Admin.remove_rate_limit)
     resume_subscription = _to_async(Admin.resume_subscription)
     set_subscription_exclusive = _to_async(Admin.set_subscription_exclusive)
     set_subscription_roles = _to_async(Admin.set_subscription_roles)

@@ -321,34 +321,6 @@ class SubscriptionAdmin(RestClient):
         response = self._call("POST", _path(topic, subscription, "resume"), params=params)
         return cast("rest.ResumePreview", decode_body(response)) if preview else None
 
-    def set_rate_limit(
-        self, topic: TopicName | str, subscription: str, messages_per_second: int, *, preview: bool = False
-    ) -> rest.RateLimitPreview | None:
-        """Limit the delivery to all consumers of a subscription together, and wait until every node does so.
-
-        With `preview`, return the warnings and the time to catch up instead.
-
-        Raises:
-            SubscriptionNotFound: The subscription does not exist.
-            InvalidParameter: A Spark, Flink or Beam job holds the subscription, or it is reserved.
-            RateLimitUnconfirmed: The limit is stored, but a node has not applied it yet. Repeat the call.
-        """
-        response = self._call(
-            "PUT",
-            _path(topic, subscription, "rateLimit"),
-            params={"preview": "true"} if preview else {},
-            json={"messagesPerSecond": messages_per_second},
-        )
-        return cast("rest.RateLimitPreview", decode_body(response)) if preview else None
-
-    def remove_rate_limit(self, topic: TopicName | str, subscription: str) -> None:
-        """Remove a subscription's rate limit, if it has one.
-
-        Raises:
-            SubscriptionNotFound: The subscription does not exist.
-        """
-        self._call("DELETE", _path(topic, subscription, "rateLimit"))
-
     def seek(
         self, topic: TopicName | str, subscription: str, start: int | Checkpoint, *, preview: bool = False
     ) -> rest.SeekPreview | None:

@@ -91,7 +91,7 @@ class Change:
             raise InvalidParameter(
                 parameter="role", value=self.role, problem="grants, and only they, have a role"
             )
-        if self.new is None and (self.is_creation or not self.setting.is_inherited):
+        if self.new is None and (self.is_creation or not self.setting.is_removable):
             raise InvalidParameter(parameter=name, value=None, problem="a change cannot remove it")
 
         if self.role is not None:

@@ -74,7 +74,7 @@ def explain(
     restore = []
     for setting in settings:
         old = _read(setting, before)
-        is_settable = old is not None or setting.is_inherited  # A subscription cannot lose its last role.
+        is_settable = old is not None or setting.is_removable  # A subscription cannot lose its last role.
         if is_settable and old != _read(setting, after):
             restore.append(
                 Change(scope, setting, old, subscription=subscription, role=role, incarnation=expected)

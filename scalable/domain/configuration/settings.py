@@ -29,6 +29,7 @@ from scalable.domain.units import COUNT, DURATION, PERCENT, SIZE
 MAX_SECONDS = 100 * 366 * 24 * 3600
 MAX_BYTES = 2**63 - 1
 MAX_THRESHOLD = 2**31 - 1
+MAX_MESSAGES_PER_SECOND = 10_000_000
 
 SettingLevel = Literal["namespace", "topic", "subscription"]
 Group = Literal[
@@ -55,6 +56,9 @@ class Setting:
     is_for_all_topics: bool = False
     """Whether attached topics have it too. This server stores and applies it, and Pulsar never sees it."""
 
+    is_optional: bool = False
+    """Whether a setting that only subscriptions have can be removed. A file that omits it leaves it alone."""
+
     default: Any = None
     server_default: str = ""
     """The server's setting that replaces `default`."""
@@ -73,8 +77,12 @@ class Setting:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether a value can be removed. A setting that only subscriptions have has nothing to inherit."""
+        """A setting that only subscriptions have has nothing to inherit."""
         return self.levels != ("subscription",)
+
+    @property
+    def is_removable(self) -> bool:
+        return self.is_inherited or self.is_optional
 
     def permission_at(self, level: SettingLevel) -> Permission:
         """A subscription's settings belong to its roles, which can also pause or delete it."""
@@ -425,6 +433,17 @@ REPLICATED = _declare_for_subscription(
     column="replicated",
     action="replication",
     field="replicated",
+)
+RATE_LIMIT = _declare_for_subscription(
+    "rateLimit",
+    "Rate limit",
+    "The most messages per second for all consumers together. Each key stays in order.",
+    Quantity("count", COUNT, MAX_MESSAGES_PER_SECOND),
+    is_optional=True,
+    may_cause=("lag", "quota", "overload"),
+    column="rate_limit",
+    action="rate_limit",
+    field="messagesPerSecond",
 )
 
 

@@ -14,7 +14,6 @@ WarningCode = Literal[
     "not_retained",
     "local",
     "prefetched",
-    "falls_behind",
     OverlapCode,
 ]
 

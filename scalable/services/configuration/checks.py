@@ -15,6 +15,7 @@ from scalable.domain.configuration.settings import (
     NEW_TOPIC,
     POLICY,
     PROPERTIES,
+    RATE_LIMIT,
     REPLICATED,
     ROLES,
     STORAGE_BACKEND,
@@ -26,12 +27,12 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.metadata import namespaces
+from scalable.metadata import namespaces, subscriptions
 from scalable.metadata.configuration.overrides import Overrides
 from scalable.services import capabilities, limits, policies, storage
 from scalable.services.access import authorization, grants
 from scalable.services.attached.policies import authorize_change
-from scalable.services.subscriptions import roles
+from scalable.services.subscriptions import rate_limits, roles
 
 
 def authorize(change: Change, subject: Subject, *, is_observer: bool) -> None:
@@ -50,6 +51,8 @@ def authorize(change: Change, subject: Subject, *, is_observer: bool) -> None:
 def _find_capability(change: Change) -> Capability:
     if is_pulsar_policy(change.scope, change.setting):
         return Capability.POLICIES
+    if change.setting is RATE_LIMIT:
+        return Capability.LIMIT_RATE
     return Capability.CREATE_SUBSCRIPTION if change.setting is NEW_SUBSCRIPTION else Capability.SETTINGS
 
 
@@ -90,6 +93,9 @@ def _check_value(
     elif change.setting is NEW_TOPIC and limited:
         # The limit on segments depends on the namespace's policy, which the list may change.
         limits.check_new_topic(change.topic, segments=1, properties=value["properties"])
+    elif change.setting is RATE_LIMIT and change.subscription:
+        record = subscriptions.find_by_name(change.topic, change.subscription)
+        rate_limits.require_limitable(change.topic, change.subscription, record)
     elif change.setting is PROPERTIES:
         PROPERTIES.validate(value)  # The server's own properties count too.
     elif change.setting is STORAGE_BACKEND:

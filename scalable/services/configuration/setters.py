@@ -10,6 +10,7 @@ from scalable.domain.configuration.settings import (
     LAG_THRESHOLD,
     MIN_CONSUMERS,
     NEW_TOPIC,
+    RATE_LIMIT,
     REPLICATED,
     ROLES,
 )
@@ -21,7 +22,7 @@ from scalable.services import consumer_limits, policies, quotas, storage
 from scalable.services.access import grants
 from scalable.services.diagnosis import thresholds
 from scalable.services.schemas import registry
-from scalable.services.subscriptions import key_ranges
+from scalable.services.subscriptions import key_ranges, rate_limits
 from scalable.services.subscriptions import lifecycle as subscription_lifecycle
 from scalable.services.topics import lifecycle as topic_lifecycle
 
@@ -80,6 +81,8 @@ def _write_subscription(change: Change, subscription: str, subject: Subject) -> 
         subscription_lifecycle.set_replicated(
             name=name, subscription=subscription, replicated=new, subject=subject
         )
+    elif change.setting is RATE_LIMIT:
+        rate_limits.set_limit(name=name, subscription=subscription, messages_per_second=new, subject=subject)
     elif change.setting is LAG_THRESHOLD:
         thresholds.set_subscription_threshold(
             name=name, subscription=subscription, key=change.setting.key, value=new, subject=subject

@@ -20,6 +20,7 @@ from scalable.services.effects.dry_run import DryRun, Proposal, paginate, start_
 from scalable.services.effects.grantees import list_doubtful_roles
 from scalable.services.effects.losses import list_effects
 from scalable.services.effects.proposals import FinalState
+from scalable.services.effects.rate_limits import list_slowdowns
 from scalable.services.effects.rules import apply_topic_rules
 from scalable.services.effects.safeguards import list_lost_safeguards
 from scalable.services.effects.shared_limits import SharedLimit, find_tight_limits
@@ -61,6 +62,7 @@ def _list_all(
     yield from list_lost_grants(changes, subject, deadline)
     yield from list_lost_subscriptions(changes, deadline)
     yield from takewhile(lambda _: monotonic() < deadline, state.list_overriding())
+    yield from takewhile(lambda _: monotonic() < deadline, list_slowdowns(changes))
     yield from sweeps.list_at_risk()
 
 

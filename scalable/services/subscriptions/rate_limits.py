@@ -7,8 +7,7 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.actions import find_own_reader
-from scalable.metadata import pauses as pause_metadata
-from scalable.metadata import rate_limits, subscriptions
+from scalable.metadata import pauses, rate_limits, subscriptions
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
@@ -18,41 +17,28 @@ from scalable.services.subscriptions.access import access_subscription
 @transaction.atomic
 def set_limit(
     *, name: TopicName, subscription: str, messages_per_second: int | None, subject: Subject
-) -> int:
-    """Set the limit, or remove it with None. Return the version for `pauses.is_confirmed`.
-
-    Raises the errors of `check_limit`.
-    """
+) -> None:
+    """None removes the limit. Raises InvalidParameter or an error of `access_subscription`."""
     locked = access_subscription(name, subscription, subject, lock=True)
     if messages_per_second is not None:
-        _require_limitable(name, locked)
+        require_limitable(name, subscription, locked)
 
-    if messages_per_second != locked.rate_limit:
-        rate_limits.write(locked.subscription_id, messages_per_second)
-        audit.record(
-            "subscription.rate_limit",
-            f"{name}/subscriptions/{subscription}",
-            before={"messagesPerSecond": locked.rate_limit},
-            after={"messagesPerSecond": messages_per_second},
-        )
-        schedule_measurement_on_commit(locked.incarnation)
+    rate_limits.write(locked.subscription_id, messages_per_second)
+    audit.record(
+        "subscription.rate_limit",
+        f"{name}/subscriptions/{subscription}",
+        before={"messagesPerSecond": locked.rate_limit},
+        after={"messagesPerSecond": messages_per_second},
+    )
+    schedule_measurement_on_commit(locked.incarnation)
 
+    # The nodes learn of limits together with the pauses.
     events.publish(events.PausesChanged())
-    return pause_metadata.increment_version()
+    pauses.increment_version()
 
 
-def check_limit(*, name: TopicName, subscription: str, subject: Subject) -> SubscriptionRecord:
-    """Return the subscription if `set_limit` would accept a limit.
-
-    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionReserved or
-    InvalidParameter.
-    """
-    record = access_subscription(name, subscription, subject)
-    _require_limitable(name, record)
-    return record
-
-
-def _require_limitable(name: TopicName, subscription: SubscriptionRecord) -> None:
-    engine = subscriptions.find_job_engine(subscription.subscription_id)
-    if reader := find_own_reader(name.tenant, subscription.name, engine):
-        raise InvalidParameter(parameter="subscription", value=subscription.name, problem=reader.problem)
+def require_limitable(name: TopicName, subscription: str, record: SubscriptionRecord | None) -> None:
+    """`record` is None for a subscription that is yet to be created. Raises InvalidParameter."""
+    engine = subscriptions.find_job_engine(record.subscription_id) if record else None
+    if reader := find_own_reader(name.tenant, subscription, engine):
+        raise InvalidParameter(parameter="subscription", value=subscription, problem=reader.problem)

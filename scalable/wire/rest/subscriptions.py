@@ -57,14 +57,6 @@ class ResumePreview(TypedDict):
     warnings: list[PauseWarning]
 
 
-class RateLimitPreview(TypedDict):
-    """What a rate limit would cost. `clearsInSeconds` is null if unknown, or if the backlog would grow."""
-
-    warnings: list[PauseWarning]
-    msgBacklog: int | None
-    clearsInSeconds: int | None
-
-
 class SubscriptionSettings(TypedDict):
     """The settings of a subscription.
 

@@ -86,11 +86,10 @@ def test_rate_limit_is_listed_until_it_is_removed(transactional_db: None, comman
     command("topics", "create", TOPIC)
     command("subscriptions", "create", *billing)
 
-    assert "clearsInSeconds" in command("subscriptions", "set-rate-limit", *billing, "200", "--preview").out
-    command("subscriptions", "set-rate-limit", *billing, "200")
+    command("settings", "set", *billing, "rateLimit", "200")
     assert "limited to 200 msg/s" in command("subscriptions", "list", TOPIC).err
 
-    command("subscriptions", "remove-rate-limit", *billing)
+    command("settings", "remove", *billing, "rateLimit")
     assert "limited" not in command("subscriptions", "list", TOPIC).err
 
 

@@ -222,8 +222,6 @@ CALLS: dict[str, Call] = {
     "pauseWrites": lambda admin: admin.pause_writes(TOPIC, roles=["app"], until_ms=1, reason="repair"),
     "resumeWrites": lambda admin: admin.resume_writes(TOPIC, roles=["app"]),
     "listWritePauses": lambda admin: admin.list_write_pauses(TOPIC),
-    "setRateLimit": lambda admin: admin.set_rate_limit(TOPIC, SUBSCRIPTION, 100),
-    "removeRateLimit": lambda admin: admin.remove_rate_limit(TOPIC, SUBSCRIPTION),
     "pauseSubscription": lambda admin: admin.pause_subscription(TOPIC, SUBSCRIPTION, until_ms=1),
     "resumeSubscription": lambda admin: admin.resume_subscription(TOPIC, SUBSCRIPTION),
     "listBlockedKeys": lambda admin: admin.list_blocked_keys(TOPIC, SUBSCRIPTION),

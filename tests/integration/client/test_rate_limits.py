@@ -18,6 +18,7 @@ from scalable.wire.records.batch import Record
 from tests.support import classic
 from tests.support.consumer_kinds import KINDS, LAST, consume
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.rest.changes import rate_limit
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
 from tests.support.waiting import wait_until
@@ -43,7 +44,7 @@ def test_every_kind_of_consumer_is_slowed_until_the_limit_is_removed(
     kinds = [kind for kind in KINDS if KINDS[kind].subscription]
     for kind in kinds:
         admin.create_subscription(topic.name, kind, **KINDS[kind].subscription)
-        admin.set_rate_limit(topic.name, kind, 5)
+        admin.apply_changes([rate_limit(topic.name, kind, 5)])
     store(topic, range(600))
     publish(name=topic.name, messages=[NewMessage(Record("key-0", LAST))])
     received = {kind: list[bytes]() for kind in kinds}
@@ -62,7 +63,7 @@ def test_every_kind_of_consumer_is_slowed_until_the_limit_is_removed(
                 assert len(values) <= allowed, kind
         finally:
             for kind in kinds:
-                admin.remove_rate_limit(topic.name, kind)
+                admin.apply_changes([rate_limit(topic.name, kind, None)])
         list(reads)
 
     expected = [*(b"%d" % number for number in range(600)), LAST]
@@ -118,7 +119,7 @@ def test_limit_holds_on_two_nodes_under_traffic_and_through_a_split(processes: P
     with Admin(nodes[0].url, nodes[0].admin_token) as admin, ThreadPoolExecutor(8) as pool:
         for name in tallies:
             admin.create_subscription(topic.name, name, kind="QUEUE" if name == "queue" else "STREAM")
-            admin.set_rate_limit(topic.name, name, RATE)
+            admin.apply_changes([rate_limit(topic.name, name, RATE)])
         nodes.append(processes.node())  # It must learn of the limits when it starts.
         runs = [
             pool.submit(read, node, topic, name)

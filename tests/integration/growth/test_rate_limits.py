@@ -4,9 +4,10 @@ from functools import partial
 
 import pytest
 
-from scalable.domain.access import Subject
+from scalable.domain.configuration.changes import Change
+from scalable.domain.configuration.settings import RATE_LIMIT
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services.pause_warnings import plan_rate_limit
+from scalable.services.effects.rate_limits import list_slowdowns
 from scalable.services.subscriptions.lifecycle import create_subscription
 from tests.support.growth import (
     IN_THIS_THREAD,
@@ -21,8 +22,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 
 def preview(old, subscription):
-    subject = Subject("admin", superuser=True)
-    return plan_rate_limit(name=old.name, subscription=subscription, messages_per_second=1, subject=subject)
+    slowdowns = list_slowdowns([Change(old.name, RATE_LIMIT, 1, subscription=subscription)])
+    return " ".join(effect.description for _, effect in slowdowns)
 
 
 @pytest.mark.nightly
@@ -32,8 +33,8 @@ def test_preview_does_not_load_the_history():
         for start in ("earliest", "latest"):
             create_subscription(name=old.name, subscription=start, kind=SubscriptionType.STREAM, start=start)
 
-        assert preview(old, "earliest").backlog == len(old.records)
-        assert preview(old, "latest").backlog == 0
+        assert f"backlog of {len(old.records):,}" in preview(old, "earliest")
+        assert preview(old, "latest") == ""
 
     for name in ("earliest", "latest"):
         assert_flat(pair, partial(preview, subscription=name), counts=["statements", "rows", "calls"])

@@ -12,6 +12,16 @@ def change(topic: str, setting: str, new: object, **fields: object) -> dict[str,
     return {"target": f"public/default/{topic}".rstrip("/"), "setting": setting, "new": new, **fields}
 
 
+def rate_limit(topic: object, subscription: str, messages_per_second: object) -> dict[str, Any]:
+    """`topic` is a full name."""
+    return {
+        "target": str(topic),
+        "subscription": subscription,
+        "setting": "rateLimit",
+        "new": messages_per_second,
+    }
+
+
 def preview(*changes: object, role: str = "admin") -> Any:
     response = Rest(role).call("POST", f"{CHANGES}?preview=true", {"changes": changes})
     assert response.status_code == 200, response.content

@@ -10,6 +10,7 @@ from playwright.async_api import expect
 from scalable.client import AsyncStreamConsumer, Message, Worker
 from scalable.models import AttachedCluster
 from tests.support.console import Console
+from tests.support.rest.changes import CHANGES, rate_limit
 from tests.support.rest.client import Rest
 from tests.support.simulated_pulsar import MIRRORS, SimulatedPulsar
 from tests.support.waiting import TIMEOUT_SECONDS
@@ -87,7 +88,11 @@ async def test_attached_topic_offers_no_action_that_pulsar_lacks(
         blue = f"{MIRRORS}/orders/subscriptions/blue"
         responses = [
             Rest().call("POST", f"{MIRRORS}/orders/pauseWrites", {}),
-            Rest().call("PUT", f"{blue}/rateLimit", {"messagesPerSecond": 1}),
+            Rest().call(
+                "POST",
+                CHANGES,
+                {"changes": [rate_limit(f"{MIRRORS.removeprefix('/admin/v2/scalable/')}/orders", "blue", 1)]},
+            ),
             Rest().call("POST", f"{blue}/disconnect?consumer=pod&registeredAtMs=1700000000000"),
             Rest().call("POST", f"{blue}/seek?positionOf=green"),
             Rest().call("PUT", f"{MIRRORS}/orders/subscriptions/new?positionOf=green"),

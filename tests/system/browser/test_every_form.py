@@ -20,6 +20,7 @@ from tests.support.form_trials import Attempt, Form
 from tests.support.leaders import register_node
 from tests.support.problems import Runs, finding
 from tests.support.reports import pretend_load_history
+from tests.support.rest.changes import CHANGES, rate_limit
 from tests.support.services.consumer_group import Group
 from tests.support.services.pending import block_keys
 from tests.support.services.replication import add_link
@@ -958,7 +959,9 @@ async def test_pauses_of_writes_and_rate_limits(trials):
             result=(f"{BILLING}#rateLimit", "null"),
             again=Attempt(page=MAIL_PAGE),
             late=Attempt(CHANGED, {"messagesPerSecond": "5"}, ["Change limit…"]),
-            prepare=partial(call, "PUT", f"{ORDERS}/subscriptions/mail/rateLimit", {"messagesPerSecond": 1}),
+            prepare=partial(
+                call, "POST", CHANGES, {"changes": [rate_limit("public/default/orders", "mail", 1)]}
+            ),
         ),
     )
 

@@ -36,7 +36,7 @@ async def test_rate_is_limited_and_released(console: Console) -> None:
 
     await console.open_topic("orders", "subscriptions?subscription=billing")
     await page.get_by_role("button", name="Limit rate…").click()
-    await dialog.get_by_label("Messages per second").fill("1")
+    await dialog.get_by_label("Value").fill("1")
     await expect(dialog).to_contain_text("TTL deletes unread messages")
     await console.screenshot("rate-limit-dialog")
     await dialog.locator("[type=submit]").click()

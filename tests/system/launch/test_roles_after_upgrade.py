@@ -35,7 +35,6 @@ requests = [(name, method, path) for name, (method, path, _) in ENDPOINTS.items(
 print(json.dumps(requests + [(path, "WEBSOCKET", path) for path in map(_path, endpoints)]))
 """
 ARGUMENTS = {
-    "setRateLimit": {"json": {"messagesPerSecond": 10}},
     "disconnectConsumer": {"params": {"consumer": "pod", "registeredAtMs": 1_800_000_000_000}},
 }
 """Only a complete request reaches the check of the subscription's roles."""
@@ -46,6 +45,7 @@ GAINS = {
     "listUnfinishedUploads": ADMINS | {"produce"},
 }
 """The roles that can do something new, by endpoint. The changelog must name each."""
+REMOVED = {"setRateLimit", "removeRateLimit"}
 
 
 def test_no_role_can_do_more_than_the_changelog_says(sandbox, tmp_path):
@@ -67,7 +67,7 @@ def test_no_role_can_do_more_than_the_changelog_says(sandbox, tmp_path):
     differences = {
         "gained": subtract(gains, GAINS),
         "not gained": subtract(GAINS, gains),
-        "lost": subtract(before, after),
+        "lost": subtract({name: roles for name, roles in before.items() if name not in REMOVED}, after),
     }
     assert not any(differences.values()), str(differences)
 

@@ -142,7 +142,8 @@ def _parse_subscription(body: object, path: Path) -> SubscriptionEntry:
     fixed: dict[str, Any] = {key: fields.pop(key) for key in ("type", "holdsPruning") if key in fields}
     values = _parse_settings(fields, path, "subscription")
     return SubscriptionEntry(
-        {setting: value for setting, value in values.items() if value is not None}, fixed
+        {setting: value for setting, value in values.items() if value is not None or setting.is_optional},
+        fixed,
     )
 
 

@@ -310,11 +310,11 @@ class _Planner:
         if ROLES not in entry.values:
             self.warnings["no_role"].append(label)
 
-        values = {setting.name: value for setting, value in entry.values.items() if not setting.is_inherited}
+        values = {setting.name: value for setting, value in entry.values.items() if not setting.is_removable}
         self._add(topic, NEW_SUBSCRIPTION, {**entry.fixed, **values}, subscription=name)
 
-        for setting in _INHERITED_BY_SUBSCRIPTIONS:
-            if (new := entry.values.get(setting)) is not None:
+        for setting, new in entry.values.items():
+            if setting.is_removable and new is not None:
                 self._add(topic, setting, new, subscription=name)
 
     def _admit_access(self) -> bool:

@@ -27,8 +27,6 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "deleteSubscription": ("DELETE", "?force=true", None),
     "seek": ("POST", "/seek?timestamp=0", None),
     "pauseSubscription": ("POST", "/pause", None),
-    "setRateLimit": ("PUT", "/rateLimit", {"messagesPerSecond": 1}),
-    "removeRateLimit": ("DELETE", "/rateLimit", None),
     "resumeSubscription": ("POST", "/resume", None),
     "skip": ("POST", "/skip", None),
     "retryBlockedKeys": ("POST", "/blockedKeys/retry", None),

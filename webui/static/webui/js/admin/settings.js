@@ -17,6 +17,7 @@ import {
   pill,
   poll,
   render,
+  toast,
 } from "../kit/index.js";
 import { changeDialog } from "./changes.js";
 import { scopeLevel, scopePath } from "./scopes.js";
@@ -143,12 +144,29 @@ export function openEditor(scope, setting, incarnation, { subscription, title = 
 }
 
 /**
+ * Open the editor of one of a subscription's settings.
+ * @param {string} topic @param {string} subscription @param {string} name
+ * @param {Partial<Declaration>} [wording] Replaces the setting's own label or help.
+ */
+export async function editSubscriptionSetting(topic, subscription, name, wording) {
+  try {
+    /** @type {Api.SettingValues} */
+    const { settings, incarnation } = await api.get(api.subscriptionPath(topic, subscription, "settings"));
+    const setting = { ...settings.find((each) => each.name === name), ...wording };
+    openEditor(topic, setting, incarnation, { subscription, title: `${setting.label} of ${subscription}` });
+  } catch (error) {
+    toast(error.message, "danger");
+  }
+}
+
+/**
  * Return the fields that choose a value, starting from the present one if it is known.
  * @param {Declaration & Partial<Setting>} setting @param {string} level
  * @returns {import("../kit/fields.js").Field[]}
  */
-export function settingFields({ type, field, choices, unlimited, example, own, value, text }, level) {
-  const inherit = INHERITANCE[level] ?? "Use the server's default";
+export function settingFields({ type, field, levels, choices, unlimited, example, own, value, text }, level) {
+  const hasParent = levels.some((each) => each !== "subscription");
+  const inherit = hasParent ? (INHERITANCE[level] ?? "Use the server's default") : "None";
   const modeField = (options, selected) => ({
     name: "mode",
     label: "Setting",

@@ -1,21 +1,9 @@
 /** The editors of a subscription's minimum and maximum of suggested consumers. */
 
-import { openEditor } from "../admin/settings.js";
-import { api, button, format, isAttached, toast } from "../kit/index.js";
+import { editSubscriptionSetting } from "../admin/settings.js";
+import { button, format, isAttached } from "../kit/index.js";
 import { topic } from "./store.js";
 import { refusal } from "../subscriptions/refusals.js";
-
-/** @param {string} subscription @param {string} name The setting. */
-async function openLimit(subscription, name) {
-  /** @type {Api.SettingValues} */
-  const { settings, incarnation } = await api.get(topic.subscriptionPath(subscription, "settings"));
-  const setting = settings.find((each) => each.name === name);
-  if (setting)
-    openEditor(topic.name, setting, incarnation, {
-      subscription,
-      title: `${setting.label} of ${subscription}`,
-    });
-}
 
 /** @param {Api.SubscriptionSummary} summary */
 export function consumerLimitButtons(summary) {
@@ -30,7 +18,7 @@ export function consumerLimitButtons(summary) {
     button(label, {
       variant: "quiet",
       disabledReason: refusal(summary, "configure"),
-      onclick: () => openLimit(name, setting).catch((error) => toast(error.message, "danger")),
+      onclick: () => editSubscriptionSetting(topic.name, name, setting),
     }),
   );
 }

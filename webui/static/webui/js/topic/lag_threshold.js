@@ -1,7 +1,7 @@
 /** A subscription's lag threshold: its editor, and its line in the lag chart. */
 
-import { openEditor, UNLIMITED } from "../admin/settings.js";
-import { api, button, format, toast } from "../kit/index.js";
+import { editSubscriptionSetting, UNLIMITED } from "../admin/settings.js";
+import { button, format } from "../kit/index.js";
 import { isInternal } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 import { refusal } from "../subscriptions/refusals.js";
@@ -9,29 +9,18 @@ import { refusal } from "../subscriptions/refusals.js";
 /** A threshold beyond this multiple of the largest lag would flatten the chart. */
 const MAX_LINE_RATIO = 4;
 
-/** @param {string} name */
-async function openLagThreshold(name) {
-  /** @type {Api.SettingValues} */
-  const { settings, incarnation } = await api.get(topic.subscriptionPath(name, "settings"));
-  const setting = settings.find((each) => each.name === "lagThreshold");
-  const help = `${name} counts as a problem, and raises alerts, once its oldest unacknowledged message is this old.`;
-  openEditor(topic.name, { ...setting, help }, incarnation, {
-    subscription: name,
-    title: `Lag threshold of ${name}`,
-  });
-}
-
 /** @param {Api.SubscriptionSummary} subscription */
 export function lagThresholdButton(subscription) {
   const { name, lagThresholdSeconds: seconds } = subscription;
   if (isInternal(name) || seconds === undefined) return null;
 
   const label = seconds === UNLIMITED ? "No lag alert…" : `Alert after ${format.duration(seconds * 1000)}…`;
+  const help = `${name} counts as a problem, and raises alerts, once its oldest unacknowledged message is this old.`;
   return button(label, {
     variant: "quiet",
     icon: "bell",
     disabledReason: refusal(subscription, "configure"),
-    onclick: () => openLagThreshold(name).catch((error) => toast(error.message, "danger")),
+    onclick: () => editSubscriptionSetting(topic.name, name, "lagThreshold", { label: "Lag threshold", help }),
   });
 }
 
