@@ -327,8 +327,8 @@ def get_subscription(
     return {**_serialize_details(stats), **serialize_actions(refused)}
 
 
-def serialize_actions(refused: Mapping[actions.Action, str]) -> rest.SubscriptionActions:
-    by_reason: dict[str, list[actions.Action]] = {}
+def serialize_actions(refused: Mapping[actions.SubscriptionAction, str]) -> rest.SubscriptionActions:
+    by_reason: dict[str, list[actions.SubscriptionAction]] = {}
     for action, reason in refused.items():
         by_reason.setdefault(reason, []).append(action)
 

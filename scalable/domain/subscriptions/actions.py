@@ -9,7 +9,7 @@ from scalable.domain.replication import is_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 
-Action = Literal[
+SubscriptionAction = Literal[
     "seek",
     "skip",
     "clearBacklog",
@@ -23,7 +23,7 @@ Action = Literal[
     "delete",
 ]
 
-CAPABILITIES: Mapping[Action, Capability | None] = {
+CAPABILITIES: Mapping[SubscriptionAction, Capability | None] = {
     "seek": Capability.SEEK,
     "skip": Capability.SKIP,
     "clearBacklog": Capability.CLEAR_BACKLOG,
@@ -38,7 +38,7 @@ CAPABILITIES: Mapping[Action, Capability | None] = {
 }
 """Every action, with what it needs of the subscription's topic."""
 
-_MOVES: tuple[Action, ...] = ("seek", "skip", "clearBacklog", "undo")
+_MOVES: tuple[SubscriptionAction, ...] = ("seek", "skip", "clearBacklog", "undo")
 
 
 class OwnReader(NamedTuple):
@@ -62,13 +62,13 @@ def find_own_reader(tenant: str, subscription: str, job_engine: str | None) -> O
 
 def list_obstacles(
     tenant: str, subscription: str, kind: SubscriptionType, job_engine: str | None
-) -> dict[Action, str]:
+) -> dict[SubscriptionAction, str]:
     """Return the actions that nobody can take on a subscription, each with the reason."""
     if is_reserved(subscription):
         reason = "It holds the backlog for a peer, so change the topic's replication instead."
         return {action: reason for action in CAPABILITIES if action not in _MOVES}
 
-    obstacles: dict[Action, str] = {}
+    obstacles: dict[SubscriptionAction, str] = {}
     if kind is SubscriptionType.CHECKPOINT:
         obstacles |= dict.fromkeys(_MOVES, "The application sets the position of a checkpoint group.")
     if kind is not SubscriptionType.STREAM:

@@ -21,7 +21,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.replication import reject_reserved
 from scalable.domain.subscriptions import actions
-from scalable.domain.subscriptions.actions import Action
+from scalable.domain.subscriptions.actions import SubscriptionAction
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -99,7 +99,7 @@ class ActionJudge:
         kind: SubscriptionType,
         owners: Collection[str],
         job_engine: str | None,
-    ) -> dict[Action, str]:
+    ) -> dict[SubscriptionAction, str]:
         """Return the refused actions with their reasons. `owners` are the subscription's roles."""
         scope = Scope(*astuple(name))
         if denial := self._find_denial(scope, subscription, owners):

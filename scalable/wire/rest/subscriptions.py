@@ -2,7 +2,7 @@
 
 from typing import Literal, NotRequired, TypedDict
 
-from scalable.domain.subscriptions.actions import Action
+from scalable.domain.subscriptions.actions import SubscriptionAction
 from scalable.domain.subscriptions.blocked_keys import KeyState, WaitReason
 from scalable.domain.subscriptions.pauses import WarningCode
 from scalable.domain.subscriptions.pending import Bound
@@ -223,14 +223,14 @@ class LastMove(TypedDict):
 class RefusedActions(TypedDict):
     """Actions that the caller cannot take on a subscription, and why."""
 
-    actions: list[Action]
+    actions: list[SubscriptionAction]
     reason: str
 
 
 class SubscriptionActions(TypedDict):
     """What the caller can do with a subscription. `configure` changes its other settings and its roles."""
 
-    allowedActions: NotRequired[list[Action]]
+    allowedActions: NotRequired[list[SubscriptionAction]]
     refusedActions: NotRequired[list[RefusedActions]]
 
 

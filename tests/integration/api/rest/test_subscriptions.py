@@ -169,6 +169,7 @@ def test_stats_and_assignments_without_consumers(api: Rest) -> None:
     assert stats["layout"]["segments"]["1"]["parentIds"] == [0]
     details = api.json(SUBSCRIPTION)
     del details["keyRanges"], details["keyRangeLimitReached"]
+    del details["allowedActions"], details["refusedActions"]
     for name in ("blockedKeys", "failingKeys", "blockedLimitReached", "acknowledgementWaits", "lastMove"):
         assert not details.pop(name)
     assert stats["subscriptions"] == {"s": details}
