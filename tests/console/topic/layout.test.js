@@ -74,3 +74,30 @@ test("the pinned first segment is never folded alone", () => {
     );
   }
 });
+
+test("a split stays in view when later merges fill the columns", () => {
+  const segments = new Map();
+  function add(start, end, createdAtEpoch, parents) {
+    for (const parent of parents) Object.assign(parent, { state: "SEALED", sealedAtEpoch: createdAtEpoch });
+    segments.set(segments.size, { segmentId: segments.size, start, end, createdAtEpoch, state: "ACTIVE" });
+    return segments.get(segments.size - 1);
+  }
+
+  let [epoch, first] = [0, add(0, 65535, 0, [])];
+  const others = [];
+  while (++epoch <= 6) {
+    others.push(add((first.end + 1) / 2, first.end, epoch, [first]));
+    first = add(0, (first.end - 1) / 2, epoch, [first]);
+  }
+  for (const other of others.toReversed()) first = add(0, other.end, epoch++, [first, other]);
+
+  const lineage = new Lineage(segments);
+  const { listed } = layOut(lineage, {
+    epoch,
+    pinned: [first],
+    focus: FULL_RANGE,
+    maxRows: 6,
+    maxColumns: 5,
+  });
+  assert.deepEqual([listed[0].members[0].sealedAtEpoch, lineage.ending(listed[0].members[0])], [6, "split"]);
+});

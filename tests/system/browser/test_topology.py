@@ -476,3 +476,23 @@ async def test_look_back_at_an_incident(console: Console) -> None:
     ticks = await chart.evaluate("canvas => Chart.getChart(canvas).scales.y.ticks.map(tick => tick.label)")
     assert ticks == ["0 s", "10 min", "20 min", "30 min", "40 min"]
     await console.screenshot("incident-subscriptions")
+
+
+@pytest.mark.nightly
+async def test_link_to_an_earlier_time_shows_the_load_of_that_time(console: Console) -> None:
+    page, panel = console.page, console.page.locator("#segment-card")
+    create_topic(console)
+    await run_sync(spread_epochs_over_time)
+    report_load(console, {0: {"msgRateIn": 5_200}})
+    at_ms = round(time.time() * 1000) - 20 * MINUTE_MS
+
+    await console.open(f"/topics/public/default/orders?range=5m&at={at_ms}")
+    await expect(node(console, 0)).to_contain_text("52%")
+    await expect(panel).to_contain_text("52% of threshold")
+
+    await console.open(f"/topics/public/default/orders?range=5m&at={at_ms - 120 * MINUTE_MS}")
+    await expect(panel).to_contain_text("No load recorded")
+
+    await click(console, "Share or export")
+    await click(console, "Share this view")
+    await expect(page.locator("dialog pre")).to_have_text(re.compile(r"range=\d+-\d+&"))

@@ -41,6 +41,14 @@ export function timeRangeQuery() {
   return { windowSeconds: Math.ceil(durationMs / 1000), toMs: isFixed ? toMs : null };
 }
 
+/** Return the page's URL with a range that no longer moves, so that it shows the same tomorrow. */
+export function fixedRangeUrl() {
+  const { fromMs, toMs } = timeRange();
+  const url = new URL(location.href);
+  url.searchParams.set("range", `${fromMs}-${toMs}`);
+  return url.href;
+}
+
 /** Select a fixed range in whole seconds. One that is too short or too long keeps its centre. */
 export function setTimeRange(fromMs, toMs) {
   const toSecond = (timeMs) => Math.round(timeMs / 1000) * 1000;

@@ -122,7 +122,12 @@ export function mountGraph(element, view) {
         onkeydown: (event) => navigate(event, node),
         ...(isSegment(node) && segmentAttributes(node.members[0])),
       };
-      return drawNode(node, read(node.members), attributes, size);
+      // A listed segment has no edges to show that it was split.
+      const isSplit =
+        node.kind === "ancestor" &&
+        layout.listed.includes(node) &&
+        lineage.ending(node.members[0]) === "split";
+      return drawNode({ ...node, isSplit }, read(node.members), attributes, size);
     });
     render(scene, svg("g", {}, drawList(layout.listed, size), edges), svg("g", {}, nodes));
   }

@@ -3,6 +3,7 @@
 import {
   button,
   codeBlock,
+  fixedRangeUrl,
   format,
   h,
   menu,
@@ -10,6 +11,7 @@ import {
   params,
   render,
   segmented,
+  timeRange,
 } from "../../kit/index.js";
 import { FULL_RANGE, wasActive } from "./lineage.js";
 import { OVERLAY_LABELS, overlayName } from "./overlays.js";
@@ -106,14 +108,19 @@ export function mountHeader(element, view, { graph, locator }) {
 
   function share() {
     params.set({ segment: view.selected.segmentId }, { replace: true });
-    const help = "The link restores the selection, overlay and time for anyone with access to the topic.";
+    const help = "This link keeps the selection and the time range, for anyone with access to the topic.";
+    const isLive = view.timeMs === null && !timeRange().isFixed;
     openDialog({
       title: "Share this view",
       content: h(
         "div",
         { class: "stack" },
         h("p", { class: "muted" }, help),
-        codeBlock(location.href, "link"),
+        codeBlock(fixedRangeUrl(), "link"),
+        isLive && [
+          h("p", { class: "muted" }, "This one shows the present whenever it is opened."),
+          codeBlock(location.href, "live link"),
+        ],
       ),
     });
   }

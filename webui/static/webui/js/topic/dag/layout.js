@@ -53,7 +53,11 @@ export function layOut(lineage, { epoch, focus, pinned, maxRows, maxColumns }) {
   function fold(generations) {
     const leaves = groupLeaves(active, pinned[0], maxRows);
     const drawn = drawAncestors(lineage, sealed, leaves, { focus, generations, maxRows });
-    return { ...drawn, leaves, listed: listTheRest(drawn, pinned, maxRows) };
+    return {
+      ...drawn,
+      leaves,
+      listed: listTheRest(drawn, [...pinned, ...lastSplit(lineage, drawn)], maxRows),
+    };
   }
   // The list needs a column of its own.
   const unlisted = fold(maxColumns - 1);
@@ -140,6 +144,15 @@ function drawAncestors(lineage, sealed, leaves, { focus, generations, maxRows })
     for (const cut of newCuts) cuts.add(cut);
   }
   return { ancestors, grouped, folded, cuts, childNodes };
+}
+
+/** After a burst, merges fill the columns. Return the segment that was split last, unless a split is drawn. */
+function lastSplit(lineage, { ancestors, folded }) {
+  const wasSplit = (segment) => lineage.ending(segment) === "split";
+  if (ancestors.some((node) => wasSplit(node.members[0]))) return [];
+
+  const newest = folded.toSorted((a, b) => b.sealedAtEpoch - a.sealedAtEpoch).find(wasSplit);
+  return newest ? [newest] : [];
 }
 
 /** Return nodes for the pinned segments that have none yet, and one for the remaining folded segments. */

@@ -81,6 +81,12 @@ export class Lineage {
     return new Set([...walk((member) => this.parents(member)), ...walk((member) => this.children(member))]);
   }
 
+  /** Return the operation that sealed a segment, or null if it has no known child. */
+  ending(segment) {
+    const [child] = this.children(segment);
+    return child ? this.origin(child) : null;
+  }
+
   /** Return the operation that created a segment, or null if it has no known parent. */
   origin(segment) {
     const parents = this.parents(segment);

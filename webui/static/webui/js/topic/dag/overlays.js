@@ -14,7 +14,7 @@ const lookUp = (values, members) => members.map((segment) => values?.get(segment
 
 /** @param {import("./view.js").TopologyView} view */
 const load = (view) => (members) => {
-  const loads = lookUp(view.loads, members);
+  const loads = members.map(({ segmentId }) => view.currentLoad(segmentId)).filter(Boolean);
   if (loads.length === 0) return { value: "", note: "No load data yet" };
   const hottest = loads.reduce((a, b) => (b.ratio > a.ratio ? b : a));
   return { value: formatRate(hottest), ...loadMeter(hottest.ratio, members.length > 1) };
@@ -74,7 +74,7 @@ const consumers =
     };
   };
 
-/** The load map does not reach back to this time. */
+/** The loads of this time have not arrived. */
 const past = () => () => ({ value: "", note: "Active at that time" });
 
 const OVERLAYS = { load, backlog, consumers };

@@ -20,7 +20,7 @@ import { countBacklog } from "../../stats/figures.js";
 import { topic } from "../store.js";
 import { canChangeLayout, describePreview, layoutButtons } from "./actions.js";
 import { mountExplanation } from "./explanation.js";
-import { FULL_RANGE, isActive } from "./lineage.js";
+import { FULL_RANGE, isActive, wasActive } from "./lineage.js";
 import { findPeakMetric, formatMessageRate, loadTone, METRICS, thresholdLine } from "./load.js";
 import { formatConsumers } from "./view.js";
 
@@ -29,6 +29,7 @@ const HOUR_MS = 3_600_000;
 const MAX_LINKS = 6;
 const MAX_SUBSCRIPTIONS = 3;
 const MAX_CONSUMERS = 3;
+const STATE_LABELS = { SEALED: "Sealed", PRUNED: "Pruned" };
 const formatShare = new Intl.NumberFormat("en", { style: "percent", maximumSignificantDigits: 3 }).format;
 
 /** @param {import("./view.js").TopologyView} view */
@@ -74,13 +75,10 @@ export function mountPanel(card, view) {
   function draw() {
     const { selected: segment, lineage } = view;
     const { segmentId } = segment;
-    const load = view.peaks ? undefined : view.loads.get(segmentId);
+    const load = view.currentLoad(segmentId);
     const peak = view.peaks?.get(segmentId);
-    const status = {
-      ACTIVE: view.peaks ? "No load recorded" : "Waiting for load data",
-      SEALED: "Sealed",
-      PRUNED: "Pruned",
-    }[segment.state];
+    const noLoad = view.peaks ? "No load recorded" : "Waiting for load data";
+    const status = wasActive(segment, view.epoch) ? noLoad : (STATE_LABELS[segment.state] ?? "Created later");
     const origin = lineage.origin(segment);
     const stored = view.backlogs?.segments.get(segmentId);
     render(
@@ -101,7 +99,7 @@ export function mountPanel(card, view) {
         }),
         ...(stored &&
           !config.attached && {
-            Storage: [
+            [view.isPast ? "Storage now" : "Storage"]: [
               format.bytes(stored.storageSize),
               " · ",
               h("a", { href: topic.url("messages", { segment: segmentId }) }, "Messages"),
@@ -116,6 +114,7 @@ export function mountPanel(card, view) {
           ),
         }),
       }),
+      view.isPast && segment.state !== "PRUNED" && h("h3", { key: "now" }, "Now"),
       segment.state !== "PRUNED" && hotKeyList(segmentId, draw),
       h(
         "div",

@@ -111,12 +111,16 @@ function smallContent(node, { brief, isBlocking }, size) {
       label(PADDING, 18, "strong", `${format.number(node.members.length)} earlier`),
       label(PADDING, 33, "", "Show more"),
     ];
-  const [{ segmentId, state }] = node.members;
   return [
-    label(PADDING, 18, "strong", `#${segmentId}`),
-    label(size.ancestor - 8, 18, "end", isBlocking ? "blocking" : state.toLowerCase()),
+    label(PADDING, 18, "strong", `#${node.members[0].segmentId}`),
+    label(size.ancestor - 8, 18, "end", stateLabel(node, isBlocking)),
     label(PADDING, 33, "", brief ? shorten(brief, 13) : format.hashRange(node)),
   ];
+}
+
+function stateLabel({ members, isSplit }, isBlocking) {
+  if (isBlocking) return "blocking";
+  return isSplit ? "split" : members[0].state.toLowerCase();
 }
 
 function wideName({ kind, members, earlier }) {
@@ -156,7 +160,8 @@ function wideContent(node, reading, size) {
 const baseline = (size) => size.node / 2 + 4;
 
 /** @param {any} node @param {import("./overlays.js").Reading} reading */
-function smallLine({ kind, members }, { isBlocking }, size) {
+function smallLine(node, { isBlocking }, size) {
+  const { kind, members } = node;
   const [y, hasRoom] = [baseline(size), size !== SIZES.narrow];
   if (kind === "folded")
     return label(
@@ -167,7 +172,7 @@ function smallLine({ kind, members }, { isBlocking }, size) {
     );
   return [
     label(6, y, "strong", `#${members[0].segmentId}`),
-    hasRoom && label(size.ancestor - 8, y, "end", isBlocking ? "blocking" : members[0].state.toLowerCase()),
+    hasRoom && label(size.ancestor - 8, y, "end", stateLabel(node, isBlocking)),
   ];
 }
 

@@ -1,6 +1,6 @@
 /** The state that the graph, the segment panel and the load map share. The user's choices live in the URL. */
 
-import { api, format, params, poll, timeRange } from "../../kit/index.js";
+import { api, format, params, poll, timeRange, timeRangeQuery } from "../../kit/index.js";
 import { topic } from "../store.js";
 import { FULL_RANGE, isActive, Lineage, overlaps, wasActive } from "./lineage.js";
 import { currentLoads, loadsAt, peakLoads } from "./load.js";
@@ -16,7 +16,7 @@ export const formatFocus = ({ start, end }) => `${format.hash(start)}-${format.h
 export class TopologyView {
   /** @type {Lineage} */
   lineage;
-  /** Current loads by segment id. */
+  /** Current loads by segment id. Use `currentLoad` for a figure that stands beside the time in view. */
   loads;
   /** Recorded loads by segment id: those at the chosen time, or the peaks of a fixed range. Otherwise null. */
   peaks = null;
@@ -35,6 +35,9 @@ export class TopologyView {
   /** How many of the oldest pruned segments the view lacks. */
   omittedPruned = 0;
   #loadMap = null;
+  /** The loads around a chosen time that the time range does not contain. */
+  #earlierMap = null;
+  #requestedTimeMs = null;
   #backlogPoll;
 
   constructor() {
@@ -103,7 +106,13 @@ export class TopologyView {
 
   /** Whether the current loads and backlogs do not apply to the graph. */
   get isPast() {
-    return this.timeMs !== null || this.epoch < this.lineage.epochs.at(-1);
+    const { isFixed, toMs } = timeRange();
+    return this.timeMs !== null || (isFixed && toMs <= Date.now()) || this.epoch < this.lineage.epochs.at(-1);
+  }
+
+  /** Return a segment's current load, unless the view shows another time. */
+  currentLoad(segmentId) {
+    return this.isPast || timeRange().isFixed ? undefined : this.loads.get(segmentId);
   }
 
   /** Show the graph at a time, or for null at the end of the time range. Optionally select a segment. */
@@ -182,9 +191,28 @@ export class TopologyView {
     const [map, { timeMs, epoch }, { segments }] = [this.#loadMap, this, this.lineage];
     if (map && timeMs !== null) {
       const active = segments.filter((segment) => wasActive(segment, epoch));
-      this.peaks = loadsAt(map, active, timeMs);
+      const earlier = this.#earlierMap;
+      this.peaks = loadsAt(map, active, timeMs) ?? (earlier && loadsAt(earlier, active, timeMs));
+      if (!this.peaks && timeMs !== this.#requestedTimeMs) this.#loadAround(timeMs);
     } else {
       this.peaks = map && timeRange().isFixed ? peakLoads(map, segments) : null;
+    }
+  }
+
+  /** A range such as "Last 15 minutes" moves on, and leaves the chosen time behind. */
+  async #loadAround(timeMs) {
+    this.#requestedTimeMs = timeMs;
+    const { durationMs } = timeRange();
+    const query = { ...timeRangeQuery(), toMs: Math.round(timeMs + durationMs / 2) };
+    try {
+      const map = await api.get(topic.path("loadMap"), query);
+      if (timeMs !== this.timeMs) return;
+      this.#earlierMap = map;
+      this.#findPeaks();
+      this.#update();
+    } catch (error) {
+      if (!(error instanceof api.ApiError)) throw error;
+      this.#requestedTimeMs = null; // The next poll of the load map tries again.
     }
   }
 
@@ -214,7 +242,7 @@ export class TopologyView {
       (segment) => wasActive(segment, epoch) && overlaps(segment, focus),
     );
     const score = ({ segmentId }) =>
-      ((this.peaks ?? this.loads).get(segmentId)?.ratio ?? 0) *
+      ((this.peaks?.get(segmentId) ?? this.currentLoad(segmentId))?.ratio ?? 0) *
       (segmentId === previousId ? TAKEOVER_FACTOR : 1);
     return (
       candidates.reduce((best, segment) => (score(segment) > score(best) ? segment : best), candidates[0]) ??
