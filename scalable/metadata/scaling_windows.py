@@ -1,6 +1,6 @@
 """Queries for the topics and namespaces whose own policy has schedules."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from django.db.models import Q, QuerySet
@@ -8,7 +8,7 @@ from django.db.models import Q, QuerySet
 from scalable.domain.access import Scope
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.suggestions import ConsumerLimits
-from scalable.metadata.access import TopicSelector, visible_namespaces
+from scalable.metadata.access import TopicSelector, visible_namespaces, visible_topics
 from scalable.models import Subscription, Topic
 
 _HAS_SCHEDULES = Q(auto_scale_policy__schedules__0__isnull=False) | Q(
@@ -71,16 +71,26 @@ def list_capped_topics(
     return [(TopicName(namespace.tenant, namespace.namespace, name), maximum) for name, maximum in maxima]
 
 
-def list_with_own_schedules(namespace: NamespaceName) -> list[str]:
-    """Name the topics whose own recurring windows replace those of the namespace."""
-    rows = _select_topics(namespace).filter(auto_scale_policy__has_key="schedules")
-    return list(rows.values_list("name", flat=True))
+def list_exceptions(
+    scopes: Collection[Scope] | None, namespaces: Collection[NamespaceName]
+) -> dict[NamespaceName, dict[str, Mapping[str, Any]]]:
+    """Return the own policies that can limit a namespace's windows, by the names of the visible topics."""
+    if not namespaces:
+        return {}
 
+    is_exception = Q(auto_scale_policy__has_any_keys=["schedules", "maxSegments"])
+    rows = visible_topics(scopes).filter(
+        is_exception | Q(auto_scale_policy__enabled=False),
+        namespace__tenant__in={name.tenant for name in namespaces},
+        namespace__name__in={name.namespace for name in namespaces},
+    )
 
-def list_disabled(namespace: NamespaceName) -> list[str]:
-    """Name the topics whose own policy turns autoscaling off."""
-    rows = _select_topics(namespace).filter(auto_scale_policy__enabled=False)
-    return list(rows.values_list("name", flat=True))
+    exceptions: dict[NamespaceName, dict[str, Mapping[str, Any]]] = {}
+    for tenant, namespace, name, policy in rows.values_list(
+        "namespace__tenant", "namespace__name", "name", "auto_scale_policy"
+    ):
+        exceptions.setdefault(NamespaceName(tenant, namespace), {})[name] = policy
+    return exceptions
 
 
 def read_consumer_limits(scope: SettingScope, names: Collection[str]) -> dict[str, set[ConsumerLimits]]:

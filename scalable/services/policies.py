@@ -34,6 +34,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.configuration import overrides
 from scalable.metadata.configuration.overrides import Overrides
 from scalable.services import audit, capabilities, limits
+from scalable.services.versions import require_upgraded
 
 # Resolve autoscale policies against the server's defaults
 
@@ -151,7 +152,12 @@ def admit_policy(
     scope: SettingScope, override: Mapping[str, Any], stored: Overrides, *, limited: bool
 ) -> dict[str, Any]:
     """Check a parsed override that replaces the stored one, and return what to store."""
-    max_segments = _resolve_valid(stored.with_own(override)).policy.max_segments
+    policy = _resolve_valid(stored.with_own(override)).policy
+    if any(split <= policy.merge_thresholds[metric] for metric, split in policy.split_thresholds.items()):
+        # An older autoscaler would find the policy invalid, and stop scaling the topic.
+        require_upgraded("0.10.0", feature="A split threshold that is not above its merge threshold")
+
+    max_segments = policy.max_segments
     if limited and max_segments > _find_max_segments(stored):
         limits.check_max_segments(scope, max_segments)
     if names_consumers(override):

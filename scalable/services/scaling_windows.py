@@ -55,6 +55,14 @@ def list_windows(
         for scope, schedule, policy in schedules[offset : offset + limit]
     ]
 
+    namespaces = {window.scope for window in windows if isinstance(window.scope, NamespaceName)}
+    exceptions = scaling_windows.list_exceptions(visible_scopes(subject=subject), namespaces)
+    for window in windows:
+        if isinstance(window.scope, NamespaceName) and not window.has_ended:
+            own_policies = exceptions.get(window.scope, {})
+            window.warnings.extend(window_effects.explain_skipped(window.schedule, own_policies))
+            window.warnings.extend(window_effects.explain_capped(window.schedule, own_policies))
+
     targets = {str(window.scope) for window in windows if window.scope}
     from_ms = min((window.last_start_ms or now_ms for window in windows), default=now_ms)
     changes = defaultdict(list)
@@ -161,15 +169,9 @@ def set_window(
 def explain_window(*, scope: SettingScope, schedule: Schedule) -> list[str]:
     """Say why a new window would do less than it asks for. Raises TopicNotFound or NamespaceNotFound."""
     warnings = list(_explain(scope, schedule, policies.effective_policy(scope=scope).policy))
-    if not isinstance(scope, NamespaceName):
-        return warnings
-
-    if schedule.cron:
-        reason = "These topics have their own recurring windows instead"
-        warnings += window_effects.explain_skipped(scaling_windows.list_with_own_schedules(scope), reason)
-    if schedule.min_segments > 1:
-        reason = "These topics get no segments, because their autoscaling is off"
-        warnings += window_effects.explain_skipped(scaling_windows.list_disabled(scope), reason)
+    if isinstance(scope, NamespaceName):
+        exceptions = scaling_windows.list_exceptions(None, [scope])
+        warnings += window_effects.explain_skipped(schedule, exceptions.get(scope, {}))
     return warnings
 
 

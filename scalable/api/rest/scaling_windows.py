@@ -3,6 +3,7 @@
 from scalable.api.rest.common import TOPIC, CreateOnlyQuery, FilterText, TopicSelectorQuery
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
+from scalable.domain.autoscale.cron import name_sunday
 from scalable.domain.autoscale.schedules import Schedule
 from scalable.domain.errors import (
     AlreadyExists,
@@ -38,7 +39,7 @@ def _serialize_window(window: ScalingWindow) -> rest.ScalingWindow:
         "id": schedule.id,
         "scope": window.scope.path if window.scope else None,
         "name": schedule.name,
-        "cron": schedule.cron or None,
+        "cron": name_sunday(schedule.cron) or None,
         "startsAt": schedule.starts_at or None,
         "timeZone": schedule.time_zone,
         "durationSeconds": schedule.duration_seconds,

@@ -17,6 +17,7 @@ _MONTHS = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT",
 _NUMBERS = {name: number for number, name in (*enumerate(_DAYS), *enumerate(_MONTHS, start=1))}
 _RANGE = re.compile(r"(\d{1,2}|[A-Z]{3})-(\d{1,2}|[A-Z]{3})", re.ASCII | re.IGNORECASE)
 _UNTIL_SUNDAY = re.compile(r"\b([1-6]|MON|TUE|WED|THU|FRI|SAT)-(?:SUN|0)\b(?=\S*\s*\Z)", re.IGNORECASE)
+_NAME_UNTIL_SEVEN = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT)-7\b", re.IGNORECASE)
 _START = datetime(2000, 1, 1, tzinfo=UTC)
 _CALENDAR_YEARS = 8
 """Enough for every length of a month, and for two leap days."""
@@ -25,6 +26,11 @@ _CALENDAR_YEARS = 8
 def normalize(cron: str) -> str:
     """Write a Sunday that ends a range as 7. CronSim reads SUN as 0, which would make `SAT-SUN` descend."""
     return _UNTIL_SUNDAY.sub(r"\1-7", cron)
+
+
+def name_sunday(cron: str) -> str:
+    """Undo `normalize` for a range that starts with a day's name."""
+    return _NAME_UNTIL_SEVEN.sub(lambda day: f"{day[1]}-{'sun' if day[1].islower() else 'SUN'}", cron)
 
 
 @lru_cache(maxsize=1_024)

@@ -540,7 +540,7 @@ def _threshold_violations(policy: AutoScalePolicy) -> Iterator[str]:
             yield f"split{axis}Threshold ({_plain(split)}) must be above 0"
         if merge < 0:
             yield f"merge{axis}Threshold ({_plain(merge)}) is negative"
-        if split <= merge:
+        if split <= merge and not policy.merge_target_share:  # The share replaces the merge thresholds.
             yield (
                 f"split{axis}Threshold ({_plain(split)}) is not above merge{axis}Threshold ({_plain(merge)})"
             )

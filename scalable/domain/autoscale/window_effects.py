@@ -1,6 +1,7 @@
 """Say why a scaling window does less than it asks for."""
 
 from collections.abc import Collection, Iterator, Mapping
+from typing import Any
 
 from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.autoscale.schedules import Schedule
@@ -50,8 +51,28 @@ def explain_consumers(schedule: Schedule, limits: Mapping[str, Collection[Consum
             yield f"The window adds no consumers of {name}, because minConsumers is always at least {usual}."
 
 
-def explain_skipped(topics: Collection[str], reason: str) -> Iterator[str]:
-    """Name the topics of a namespace that its window leaves out."""
+def explain_skipped(schedule: Schedule, overrides: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+    """Name the topics that a namespace's window leaves out, given their own policies."""
+    replacing = {name for name, own in overrides.items() if schedule.cron and "schedules" in own}
+    yield from _name_topics(replacing, "These topics have their own recurring windows instead")
+
+    if schedule.min_segments > 1:
+        disabled = {name for name, own in overrides.items() if own.get("enabled") is False}
+        yield from _name_topics(disabled, "These topics get no segments, because their autoscaling is off")
+
+
+def explain_capped(schedule: Schedule, overrides: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+    """Name the topics that inherit a namespace's window, but whose own maximum is lower."""
+    capped = []
+    for name, own in overrides.items():
+        maximum = own.get("maxSegments")
+        is_inherited = not (schedule.cron and "schedules" in own)
+        if is_inherited and isinstance(maximum, int) and maximum < schedule.min_segments:
+            capped.append(name)
+    yield from _name_topics(capped, "These topics have a lower maximum")
+
+
+def _name_topics(topics: Collection[str], reason: str) -> Iterator[str]:
     if topics:
         named = ", ".join(sorted(topics)[:MAX_NAMED_TOPICS])
         others = f" and {len(topics) - MAX_NAMED_TOPICS} more" if len(topics) > MAX_NAMED_TOPICS else ""

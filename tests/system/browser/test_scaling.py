@@ -138,7 +138,7 @@ async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console)
     console.call("POST", "namespaces/public/default/permissions/user:ada", ["admin"])
     await console.log_in("ada")
     await console.open("/scaling?view=windows")
-    await expect(rows).to_have_text([re.compile("launch week.*public/defaultAll its topicsOpen")])
+    await expect(rows).to_have_text([re.compile("launch week.*public/defaultInherited by its topicsOpen")])
     await expect(page.locator("[data-page='Internal tasks']")).to_have_count(0)
 
     await page.get_by_role("button", name="Add window").press("Enter")

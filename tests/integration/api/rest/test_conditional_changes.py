@@ -106,6 +106,13 @@ def test_preview_names_the_topics_that_cap_a_window(rest: Rest) -> None:
     assert rest.json("/admin/v2/scalable-windows")["windows"] == []
 
     rest.call("POST", f"{DEFAULT}/scalingWindows", WINDOW)
+    rest.call("POST", f"{NAMESPACE}/large/autoScalePolicy", {"enabled": False})
+    assert rest.json("/admin/v2/scalable-windows")["windows"][0]["warnings"] == [
+        "These topics have their own recurring windows instead: own.",
+        "These topics get no segments, because their autoscaling is off: large.",
+        "These topics have a lower maximum: small.",
+    ]
+
     effective = rest.json(f"{NAMESPACE}/small/autoScalePolicy/effective")
     assert (effective["violations"], effective["policy"]["schedules"][0]["minSegments"]) == ([], 2)
 

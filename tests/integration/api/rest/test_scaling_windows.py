@@ -51,6 +51,7 @@ def test_endless_window_is_refused_unless_it_was_stored_before(rest):
         assert rest.call("POST", f"{ORDERS}/scalingWindows", weekend).status_code < 300
     descriptions = [each["description"] for each in listed(rest)]
     assert descriptions == ["At 07:45 every day", "At 09:00 on Saturday and Sunday"]
+    assert listed(rest)[1]["cron"] == weekend["cron"]
 
 
 def test_edits_keep_the_rest_of_the_policy_and_reject_stale_ids(rest: Rest) -> None:

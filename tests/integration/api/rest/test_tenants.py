@@ -107,9 +107,15 @@ def test_invalid_namespace_policy_is_rejected(rest: Rest, body: object, rejectio
     assert rest.call("GET", POLICY).status_code == 204
 
 
+def test_ignored_merge_threshold_does_not_limit_the_split_threshold(rest: Rest) -> None:
+    policy = {"profile": "recommended", "splitMsgRateInThreshold": 40}
+    assert rest.call("POST", POLICY, policy).status_code == 204
+    assert rest.error("POST", POLICY, policy | {"mergeTargetShare": 0}) == (412, "policy_invalid")
+
+
 def test_topic_policy_is_validated_against_namespace(rest: Rest) -> None:
     rest.call("PUT", f"{NAMESPACE}/orders")
-    rest.call("POST", POLICY, {"mergeMsgRateInThreshold": 5_000})
+    rest.call("POST", POLICY, {"mergeMsgRateInThreshold": 5_000, "mergeTargetShare": 0})
     own = f"{NAMESPACE}/orders/autoScalePolicy"
     assert rest.error("POST", own, {"splitMsgRateInThreshold": 2_000}) == (412, "policy_invalid")
     merge_never = {f"merge{axis}Threshold": 0 for axis in ("MsgRateIn", "MsgRateOut")}

@@ -131,7 +131,10 @@ def test_pulsar_override_is_accepted() -> None:
 
 
 def test_valid_overrides_can_conflict() -> None:
-    namespace, topic = {"mergeMsgRateInThreshold": 5_000}, {"splitMsgRateInThreshold": 2_000}
+    namespace, topic = (
+        {"mergeMsgRateInThreshold": 5_000, "mergeTargetShare": 0},
+        {"splitMsgRateInThreshold": 2_000},
+    )
     validate(resolve(namespace=namespace).policy)
     validate(resolve(topic).policy)
     with pytest.raises(PolicyInvalid) as caught:
@@ -206,7 +209,7 @@ def test_all_merge_thresholds_may_be_zero() -> None:
 
 def test_equal_split_and_merge_thresholds_are_rejected() -> None:
     with pytest.raises(PolicyInvalid):
-        validate(resolve({"mergeBytesRateOutThreshold": 250_000_000}).policy)
+        validate(resolve({"mergeBytesRateOutThreshold": 250_000_000, "mergeTargetShare": 0}).policy)
 
 
 def test_conflict_between_levels_reports_both_values() -> None:

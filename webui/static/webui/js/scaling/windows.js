@@ -245,7 +245,10 @@ function scopeCell({ scope }) {
   if (!scope)
     return [h("b", {}, "Server default"), h("p", { class: "muted small" }, "Inherited by all topics")];
   if (isTopic(scope)) return resourceName(scope, topicUrl(scope, "autoscaling"));
-  return [h("a", { href: scopeUrl(scope) }, scope), h("p", { class: "muted small" }, "All its topics")];
+  return [
+    h("a", { href: scopeUrl(scope) }, scope),
+    h("p", { class: "muted small" }, "Inherited by its topics"),
+  ];
 }
 
 /** @param {Api.ScalingWindow} entry */
@@ -317,7 +320,7 @@ export function mountWindows(element, empty) {
         priority: 2,
         cell: (entry) => opening(entry.lastOpeningMs, entry.scope ? "Never opened" : "Unknown"),
       },
-      { label: "Next opening", cell: (entry) => opening(entry.nextOpeningMs) },
+      { label: "Next opening", phoneLabel: true, cell: (entry) => opening(entry.nextOpeningMs) },
       { label: "Actions", numeric: true, cell: actions },
     ]).filter(Boolean),
     empty,
