@@ -33,6 +33,7 @@ from scalable.domain.errors import (
     ReplicationSourceTaken,
     ScalableError,
     TopicDeleted,
+    Unauthenticated,
     UnknownField,
     WritesPaused,
     error_from_json,
@@ -282,6 +283,7 @@ VERSIONS_DIFFER = f"The peer probably runs an incompatible version. This install
 PEER_FULL = (
     "Consume its backlog or raise its quota. If both sides are full of unsent messages, raise one quota."
 )
+NEW_TOKEN = "Issue a new token on the peer, and enter it here under Edit peer or with `peers set`."
 TOPIC_DELETED = "The topic was deleted on the peer. Create it there again, or remove the replication."
 
 
@@ -565,6 +567,8 @@ class LinkReplicator:
         reason = f"{error.reason} {error.hint}"
         if isinstance(error, TopicDeleted):
             reason = TOPIC_DELETED
+        elif isinstance(error, Unauthenticated):
+            reason = f"The peer rejected its token. {error.reason} {NEW_TOKEN}"
         elif isinstance(error, MalformedBody | UnknownField):
             reason = f"{error.reason} {VERSIONS_DIFFER}"
         elif isinstance(error, QuotaExceeded):

@@ -304,11 +304,19 @@ def _filter_name(rows: QuerySet[ClassicTopic], name: TopicName) -> QuerySet[Clas
 def _to_topics(rows: QuerySet[ClassicTopic], *, limit: int = 1, offset: int = 0) -> list[rules.ClassicTopic]:
     current = rows.annotate(current_assessment=Case(When(_is_current(), then="assessment")))
     columns = current.values_list(
-        "namespace__tenant", "namespace__name", "name", "partition_count", "current_assessment"
+        "namespace__tenant",
+        "namespace__name",
+        "name",
+        "partition_count",
+        "current_assessment",
+        "stray_partitions",
     )
     return [
         rules.ClassicTopic(
-            TopicName(tenant, namespace, name), partition_count, msgspec.convert(stored, Assessment | None)
+            TopicName(tenant, namespace, name),
+            partition_count,
+            msgspec.convert(stored, Assessment | None),
+            tuple(strays or ()),
         )
-        for tenant, namespace, name, partition_count, stored in columns[offset : offset + limit]
+        for tenant, namespace, name, partition_count, stored, strays in columns[offset : offset + limit]
     ]

@@ -20,6 +20,8 @@ from scalable.domain.attached.classic_topics import (
     list_subscriptions,
 )
 from scalable.domain.attached.topics import split_tenant
+from scalable.domain.diagnosis.attached import describe_strays
+from scalable.domain.diagnosis.problems import Resource
 from scalable.domain.errors import (
     ClassicTopicNotFound,
     CredentialUnreadable,
@@ -107,7 +109,15 @@ def _serialize_topic(topic: ClassicTopic) -> rest.ClassicTopicSummary:
         "reasons": [_serialize_reason(reason) for reason in known.reasons] if known else None,
         "blockingClients": [_serialize_clients(group) for group in known.blockers] if known else None,
         "blockingClientCount": known.blocker_count if known else None,
+        "loss": _serialize_loss(topic) if topic.strays else None,
     }
+
+
+def _serialize_loss(topic: ClassicTopic) -> rest.ClassicLoss:
+    finding = describe_strays(
+        Resource(topic.name.tenant, topic.name.namespace, topic.name.name), topic.strays
+    )
+    return {"summary": finding.summary, "fix": finding.fix}
 
 
 def _serialize_figures(figures: Figures) -> rest.ClassicFigures:

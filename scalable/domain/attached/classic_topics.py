@@ -339,8 +339,10 @@ class ClassicTopic(NamedTuple):
     """`partition_count` is None for a topic that is not partitioned.
 
     `assessment` is None if the stats of a partition are missing or too old.
+    `strays` are its partitions that have taken messages under the name of a migrated topic.
     """
 
     name: TopicName
     partition_count: int | None
     assessment: Assessment | None
+    strays: tuple[str, ...] = ()

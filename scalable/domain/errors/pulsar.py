@@ -56,9 +56,10 @@ class AttachedClusterNotFound(NotFound):
 class AttachmentConflict(Conflict):
     code = "attachment_conflict"
     message_template = "Cannot attach or change Pulsar cluster {cluster}: {problem}."
-    hint_template = "List the attached clusters, and update or detach an existing one."
+    hint_template = "{remedy}"
     cluster: str
     problem: str
+    remedy: str = "List the attached clusters, and update or detach an existing one."
 
 
 class NamespacesRemoved(Conflict):

@@ -46,7 +46,8 @@ def _list_kept(snapshot: Snapshot) -> Iterator[str]:
 
     if names := snapshot.subscriptions:
         backlog = sum(cursor.msg_backlog for name in names for cursor in snapshot.list_cursors(name))
-        yield f"The positions and backlogs ({backlog:,} entries) of the subscriptions: {name_some(names)}."
+        entries = "1 entry" if backlog == 1 else f"{backlog:,} entries"
+        yield f"The positions and backlogs ({entries}) of the subscriptions: {name_some(names)}."
 
     if copied := [label for name, label in COPIED_POLICIES.items() if name in snapshot.policies]:
         yield f"The topic's own policies: {', '.join(copied)}."

@@ -3,6 +3,7 @@
 The structs decode Pulsar's stats, and clean the texts that its clients choose.
 """
 
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -50,6 +51,9 @@ LOST_POLICIES = {
 CHECKED_POLICIES = ("replication", "shadowTopics", "compactionThreshold", "offloadPolicies")
 """Only the refusals need these."""
 
+_GENERATED_NAME = re.compile(r".+-[0-9]+-[0-9]+")
+"""Pulsar gives an unnamed producer another such name in each partition, so it would look like many."""
+
 
 class _Struct(msgspec.Struct, frozen=True, rename="camel"):
     pass
@@ -72,6 +76,9 @@ class Client(_Struct, frozen=True):
     def describe(self) -> str:
         """Omit the port, because a client has a connection to each broker."""
         name = f"producer {self.producer_name}" if self.producer_name else f"consumer {self.consumer_name}"
+        if _GENERATED_NAME.fullmatch(self.producer_name or ""):
+            name = "a producer"
+
         host = (self.address or "").removeprefix("/").rpartition(":")[0]
         return f"{name} at {host}" if host else name
 

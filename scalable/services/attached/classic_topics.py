@@ -106,7 +106,7 @@ def read_topic(name: TopicName) -> tuple[ClassicTopic, Partitions]:
 
     is_complete = len(stats.partitions) == (stats.partition_count or 1)
     assessment = assess(stats.partitions) if is_complete else None
-    return ClassicTopic(name, stats.partition_count, assessment), stats.partitions
+    return ClassicTopic(name, stats.partition_count, assessment, listed.strays), stats.partitions
 
 
 # Changes that reach classic topics

@@ -306,7 +306,7 @@ def _check_allowances(allows: Sequence[Allowance], service_url: str) -> None:
         problem = "reading messages needs the brokers' address, such as pulsar://pulsar:6650"
         raise InvalidParameter(parameter="serviceUrl", value="", problem=problem)
     if "produce" in allows and "messages" not in allows:
-        problem = "it also needs 'messages', because a value is encoded with the topic's schema"
+        problem = "sending needs the topic's schema, so also allow reading messages and schemas ('messages')"
         raise InvalidParameter(parameter="allows", value="produce", problem=problem)
 
 

@@ -29,7 +29,10 @@ def end_migrations(cluster: str, *, force: bool) -> None:
     """Give up the migrations of a detaching cluster. Raises AttachmentConflict without `force`."""
     for unfinished in migrations.unfinished(cluster):
         if not force:
-            raise AttachmentConflict(cluster=cluster, problem=f"{unfinished.topic} is being migrated")
+            remedy = "Wait until the migration has ended, cancel it, or detach with force."
+            raise AttachmentConflict(
+                cluster=cluster, problem=f"{unfinished.topic} is being migrated", remedy=remedy
+            )
 
         migration = migrations.take_over(unfinished)
         if migration.state.is_finished:

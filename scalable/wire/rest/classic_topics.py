@@ -1,6 +1,6 @@
 """The classic (`persistent://`) topics of attached Pulsar clusters."""
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from scalable.domain.attached.classic_topics import ReasonKind
 
@@ -41,6 +41,13 @@ class ClassicClients(TypedDict):
     remedy: str | None
 
 
+class ClassicLoss(TypedDict):
+    """The problem of a classic topic that takes messages under a migrated topic's name, and what to do."""
+
+    summary: str
+    fix: str
+
+
 class ClassicTopicSummary(TypedDict):
     """A classic topic with all its partitions. `partitionCount` is null if it is not partitioned.
 
@@ -55,6 +62,7 @@ class ClassicTopicSummary(TypedDict):
     reasons: list[ReasonToMigrate] | None
     blockingClients: list[ClassicClients] | None
     blockingClientCount: int | None
+    loss: NotRequired[ClassicLoss | None]
 
 
 class ClassicTotals(TypedDict):

@@ -18,3 +18,7 @@ test("unknown figures are blamed on unloaded topics only while the cluster is re
   assert.match(describe(false), /Cluster east is unreachable/);
   assert.doesNotMatch(describe(false), /unloaded/);
 });
+
+test("a stray topic is listed with its loss", () => {
+  assert.equal(nameReasons({ partitionCount: 2, reasons: [], loss: { summary: "Lost" } }), "Messages lost");
+});

@@ -4,9 +4,10 @@ import pytest
 from django.db import OperationalError
 
 from scalable.client import Admin
-from scalable.domain.errors import LeaseLost
+from scalable.domain.errors import LeaseLost, Unauthenticated
 from scalable.metadata.replication.peers import get_installation
 from scalable.services import retention
+from scalable.services.access import authorization
 from scalable.services.access.authorization import mint_token
 from scalable.services.replication import rules
 from scalable.services.topics.lifecycle import delete_topic
@@ -80,6 +81,21 @@ def test_link_that_never_connected_respects_a_later_deletion(east: Site, west: S
 
 
 @pytest.mark.nightly
+def test_rejected_token_stops_the_link_with_the_remedy(
+    east: Site, link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject(**_: object) -> None:
+        raise Unauthenticated(problem="the token was revoked")
+
+    east.produce(1)
+    monkeypatch.setattr(authorization, "check_revoked", reject)
+    link.step()
+
+    assert link.row.state == "stopped"
+    assert "the token was revoked. Issue a new token on the peer" in link.row.reason
+    assert "Bearer" not in link.row.reason
+
+
 def test_full_peer_stops_the_link_with_the_remedy(east: Site, west: Site, link: Link) -> None:
     west.create_topic()
     sent = west.produce(5)

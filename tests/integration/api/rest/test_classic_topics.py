@@ -176,3 +176,16 @@ def test_name_that_stays_after_a_migration_is_left_out(pulsar: SimulatedPulsar) 
     pulsar.run(10)
 
     assert list_names() == ["events"]
+
+
+def test_topic_that_takes_a_migrated_topics_messages_is_not_shown_as_harmless(
+    pulsar: SimulatedPulsar,
+) -> None:
+    pulsar.run(10)
+    assert Rest().json(EVENTS)["loss"] is None
+
+    ClassicTopic.objects.update(stray_partitions=["events"])
+
+    (row,) = Rest().json(CLASSIC_TOPICS)["topics"]
+    assert f"never get them: persistent://{NAMESPACE}/events" in row["loss"]["summary"]
+    assert Rest().json(EVENTS)["loss"] == row["loss"]

@@ -10,6 +10,7 @@ const REASONS = {
 
 /** Pulsar keeps the partitioned name of a migrated topic, even after that is deleted. */
 const LEFTOVER = "Only the name is left";
+const LOSS = "Messages lost";
 
 const muted = (text) => h("span", { class: "muted" }, text);
 const smallLine = (text) => h("p", { class: "muted small" }, text);
@@ -28,11 +29,14 @@ function describeClients(group) {
 }
 
 /** @param {Api.ClassicTopicSummary} topic */
-export const nameReasons = ({ reasons, partitionCount }) =>
-  partitionCount === 0 ? LEFTOVER : (reasons ?? []).map(({ kind }) => REASONS[kind]).join(", ");
+export function nameReasons({ reasons, partitionCount, loss }) {
+  if (loss) return LOSS;
+  return partitionCount === 0 ? LEFTOVER : (reasons ?? []).map(({ kind }) => REASONS[kind]).join(", ");
+}
 
 /** @param {Api.ClassicTopicSummary} topic */
-export function reasonsCell({ reasons, partitionCount }) {
+export function reasonsCell({ reasons, partitionCount, loss }) {
+  if (loss) return [pill(LOSS, "danger"), smallLine("It takes messages under a migrated topic's name.")];
   if (partitionCount === 0) return [pill(LEFTOVER, "warning"), smallLine("None of its partitions exists.")];
   if (reasons === null) return muted("Unknown");
   if (reasons.length === 0) return muted("No reason seen");

@@ -118,22 +118,23 @@ const leftoverBanner = ({ remoteName }) =>
 
 /** @param {Api.ClassicTopicDetails} topic */
 function describeTopic(topic) {
-  const { stats, partitionCount, partitions, isTruncated } = topic;
+  const { stats, partitionCount, partitions, isTruncated, loss } = topic;
   if (isLeftover(topic)) return leftoverBanner(topic);
 
   const lacksPartitions = !stats && partitionCount !== null;
   const reported = `Pulsar reported ${format.number(partitions.length)} of ${format.number(partitionCount)} partitions.`;
   return [
+    loss && banner({ tone: "danger", title: loss.summary, text: loss.fix }),
     facts({
       "Name in Pulsar": topic.remoteName,
-      Partitions: describePartitions(partitionCount),
+      [loss ? "Partitions, with the migrated ones" : "Partitions"]: describePartitions(partitionCount),
       "Messages in": `${format.rate(stats?.msgRateIn)} (${format.byteRate(stats?.byteRateIn)})`,
       Backlog: stats ? format.count(stats.msgBacklog, "entry", "entries") : "Unknown",
       Storage: format.bytes(stats?.storageSize),
     }),
     lacksPartitions &&
       banner({ tone: "warning", title: reported, text: "The totals are therefore unknown." }),
-    adviceBanners(topic),
+    !loss && adviceBanners(topic),
     partitionCount !== null && partitionChart(topic),
     subscriptionTable(topic.subscriptions),
     clientTable(topic.clients),
@@ -153,7 +154,7 @@ function openDetails(name) {
     element: body,
     load: () => api.get(api.path("scalable-classic-topics", name)),
     show(topic) {
-      actions.hidden = isLeftover(topic);
+      actions.hidden = isLeftover(topic) || Boolean(topic.loss);
       render(details, describeTopic(topic));
     },
     intervalMs: INTERVAL_MS,

@@ -24,7 +24,7 @@ function nameCell(topic) {
   function onclick(event) {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return;
     event.preventDefault();
-    params.set({ topic: name });
+    params.set({ topic: name }, { push: true });
   }
   return resourceName(name, classicTopicsUrl({ topic: name }), { onclick });
 }

@@ -121,7 +121,9 @@ func main() {
 }`,
   },
   pulsar: {
-    "Set up": setUp("pip install pulsar-client"),
+    "Set up": setUp(
+      "# Use Python 3.14 or older. The client has no build for 3.15 yet.\npip install pulsar-client",
+    ),
     "Produce and consume": `\
 import os
 import pulsar

@@ -40,10 +40,8 @@ export function topicUrl(topic, tab = "overview", query = {}) {
   return pageUrl(`topics/${encodeName(topic)}${tab === "overview" ? "" : `/${tab}`}`, query);
 }
 
-/** Return the URL of the list of a namespace's topics. It changes the scope only if that would hide them. */
-export function topicsUrl(namespace) {
-  return pageUrl("topics", config.namespace ? { namespace } : { search: `${namespace}/` });
-}
+/** Return the URL of the list of a namespace's topics. A search would also find those of a namesake. */
+export const topicsUrl = (namespace) => pageUrl("topics", { namespace });
 
 export const params = {
   /** @type {{(name: string): ?string, <T>(name: string, fallback: T): string|T}} */
@@ -59,8 +57,9 @@ export const params = {
   /**
    * Change parameters. Null or "" removes a parameter.
    * `replace` never adds a history entry. Pass it for a change that the user did not make.
+   * `push` always adds one, so that Back closes what the change opens.
    */
-  set(changes, { replace = false } = {}) {
+  set(changes, { replace = false, push = false } = {}) {
     const url = new URL(location.href);
     for (const [name, value] of Object.entries(changes)) {
       if (isSet(value)) url.searchParams.set(name, value);
@@ -69,7 +68,7 @@ export const params = {
 
     shownQuery = new URLSearchParams(location.search);
     const changed = findChanges(url.searchParams);
-    if (!replace && changed.some(isUndoable)) history.pushState(null, "", url);
+    if (push || (!replace && changed.some(isUndoable))) history.pushState(null, "", url);
     else history.replaceState(null, "", url);
     announce(changed);
   },

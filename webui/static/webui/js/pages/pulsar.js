@@ -134,7 +134,10 @@ function openAttach() {
 
 /** @param {Api.RemovedNamespace[]} removed */
 function removalBanner(removed) {
-  const names = removed.map(({ namespace, topics }) => `${namespace} (${format.count(topics, "topic")})`);
+  const names = removed.map(({ namespace, topics }) =>
+    // The count has only the scalable topics.
+    topics > 0 ? `${namespace} (${format.count(topics, "topic")})` : namespace,
+  );
   return banner({
     tone: "warning",
     title: `This removes ${names.join(", ")}.`,
@@ -344,24 +347,30 @@ function versions({ brokers }) {
   return brokers.length > 1 ? h("details", {}, h("summary", {}, summary), lines) : summary;
 }
 
+const note = (content) => h("p", { class: "muted small cell-note" }, content);
+/** @param {Api.AttachedCluster} cluster */
+const lastPoll = ({ polledAtMs }) =>
+  polledAtMs ? ["Polled ", timestamp(polledAtMs)] : "Waiting for a worker";
+
 const table = localTable(byId("clusters"), {
   label: "Attached clusters",
   sort: "name",
   key: ({ name }) => name,
   /** @type {import("../kit/table.js").Column<Api.AttachedCluster & {mirrored: string[]}>[]} */
   columns: [
-    { label: "Cluster", sort: "name", cell: ({ name }) => h("b", {}, name) },
-    { label: "Admin URL", priority: 1, cell: ({ adminUrl }) => h("code", {}, adminUrl) },
-    { label: "State", cell: statePill },
-    { label: "Version", cell: versions },
-    { label: "Mode", cell: ({ mode }) => MODES[mode] },
-    { label: "Allows", cell: ({ allows }) => allows.join(", ") || "Nothing" },
-    { label: "Namespaces", cell: namespaceLinks },
-    { label: "Topics", numeric: true, cell: topicCount },
-    { label: "Managed", numeric: true, cell: ({ managedTopics }) => format.number(managedTopics) },
+    { label: "Cluster", sort: "name", cell: ({ name, adminUrl }) => [h("b", {}, name), note(adminUrl)] },
+    { label: "State", cell: (cluster) => [statePill(cluster), note(lastPoll(cluster))] },
+    { label: "Version", phoneLabel: true, cell: versions },
     {
-      label: "Last poll",
-      cell: ({ polledAtMs }) => (polledAtMs ? timestamp(polledAtMs) : "Waiting for a worker"),
+      label: "Mode",
+      cell: ({ mode, allows }) => [MODES[mode], note(`Allows ${allows.join(", ") || "nothing else"}`)],
+    },
+    { label: "Namespaces", cell: namespaceLinks },
+    {
+      label: "Topics",
+      numeric: true,
+      phoneLabel: true,
+      cell: (cluster) => [topicCount(cluster), note(`${format.number(cluster.managedTopics)} managed`)],
     },
     {
       label: "Actions",

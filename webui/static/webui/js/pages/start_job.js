@@ -64,7 +64,7 @@ const FIELDS = [
     type: "number",
     min: 0,
     step: "any",
-    help: "Optional. The messages per second that one segment can carry.",
+    help: "Optional. The messages per second that one segment can carry. It decides what counts as overloaded, but not when a policy splits: set that in your policy.",
     when: isReplay,
   },
   {

@@ -151,8 +151,8 @@ export function mountFailover(summary, table) {
       }),
     columns: [
       { label: "Topic", cell: topicCell },
-      { label: "Complete up to", cell: completenessCell },
-      { label: "Replay processors from", cell: replayCell },
+      { label: "Complete up to", phoneLabel: true, cell: completenessCell },
+      { label: "Replay processors from", phoneLabel: true, cell: replayCell },
       { label: "Actions", numeric: true, cell: forgetButton },
     ],
     empty: () => h("div", {}),
