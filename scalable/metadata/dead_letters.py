@@ -11,6 +11,7 @@ from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.replication import is_reserved
 from scalable.domain.subscriptions.dead_letters import (
+    REDRIVE_PREFIX,
     TOPIC_PROPERTY,
     TOPIC_SUFFIX,
     possible_sources,
@@ -48,6 +49,17 @@ def read_handlers(incarnations: Collection[int]) -> dict[int, Handlers]:
         incarnation: {name: starts[name] for name in select_handlers(starts)}
         for incarnation, starts in by_topic.items()
     }
+
+
+def list_records(topic: TopicName) -> list[tuple[int, str]]:
+    """Return the topic's incarnation with the name of each subscription that records redrives or discards."""
+    rows = Subscription.objects.filter(
+        topic__namespace__tenant=topic.tenant,
+        topic__namespace__name=topic.namespace,
+        topic__name=topic.name,
+        name__startswith=REDRIVE_PREFIX,
+    )
+    return list(rows.values_list("topic_id", "name"))
 
 
 def is_declared(topic: TopicName) -> bool:

@@ -27,6 +27,7 @@ from django.db.models.functions import Cast, Coalesce, Concat
 from scalable.db.rows import update_rows
 from scalable.domain.autoscale.schedules import next_change_ms
 from scalable.domain.diagnosis.problems import Thresholds
+from scalable.domain.pace import Pace, judge_pace
 from scalable.domain.replication import SUBSCRIPTION_PREFIX
 from scalable.domain.sizing import estimate_clear_seconds
 from scalable.domain.stats import (
@@ -41,7 +42,7 @@ from scalable.domain.stats import (
     Traffic,
     rewind,
 )
-from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX, is_record
 from scalable.domain.subscriptions.jobs import (
     INTERVALS_BEHIND,
     MAX_INTERVAL_MS,
@@ -51,7 +52,7 @@ from scalable.domain.subscriptions.jobs import (
 )
 from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.subscriptions.standby import Sharing
-from scalable.domain.suggestions import Suggestion
+from scalable.domain.suggestions import ConsumerLimits, Suggestion
 from scalable.metadata import consumer_history, presence, sizing, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
 from scalable.metadata.dead_letters import count_dead_letters
@@ -345,6 +346,20 @@ class SubscriptionSummary:
         return self.failing_keys > 0 or (self.backlog or 0) < newer_messages
 
     @property
+    def pace(self) -> Pace | None:
+        """None while nothing reads the subscription, or its lag is unknown."""
+        if self.pause or self.lag_ms is None or not (self.consumers or self.job):
+            return None
+
+        return judge_pace(
+            lag_ms=self.lag_ms - (self.job.expected_lag_ms if self.job else 0),
+            threshold_ms=self.thresholds.lag_seconds * 1000,
+            need=self.suggestion.need,
+            ack_rate=None if self.job else self.ack_rate,  # A job acknowledges a whole run at once.
+            msg_rate_in=self.msg_rate_in,
+        )
+
+    @property
     def is_lagging(self) -> bool:
         if self.pause or (self.sharing and self.sharing.is_covered):
             return False
@@ -539,7 +554,12 @@ def _to_summary(
         sharing = replace(sharing, has_consumers=consumers > 0)
     suggestion = sizing.read_record(stats).suggestion if stats else Suggestion(max(1, consumers))
 
-    return SubscriptionSummary(
+    # The stored limits are those of the last measurement, and someone may just have changed them.
+    overrides = row.consumer_limits, row.topic.consumer_limits, row.topic.namespace.consumer_limits
+    limits = ConsumerLimits.resolve(*overrides, scheduled=suggestion.limits.scheduled)
+    suggestion = Suggestion(suggestion.consumers, suggestion.reason, suggestion.need, limits)
+
+    summary = SubscriptionSummary(
         subscription_id=row.pk,
         incarnation=row.topic_id,
         name=row.name,
@@ -570,6 +590,9 @@ def _to_summary(
         is_stale=is_stale,
         counts_entries=bool(topic_stats and topic_stats.counts_entries),
     )
+    if is_record(row.name):
+        return replace(summary, backlog=0, lag_ms=0, suggestion=Suggestion(0))
+    return summary
 
 
 # Measurements

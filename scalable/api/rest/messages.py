@@ -181,6 +181,8 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
         "remaining": page.remaining,
         "remainingExact": page.remaining_exact,
         "undecoded": page.undecoded,
+        "heldBack": page.held_back,
+        "handled": {f"{segment_id}:{offset}": state for (segment_id, offset), state in page.handled.items()},
     }
 
 

@@ -3,6 +3,7 @@
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Literal
 
@@ -38,6 +39,7 @@ from scalable.domain.segments import Segment
 from scalable.domain.stats import Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import NO_BLOCKERS
+from scalable.domain.subscriptions.dead_letters import is_record
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.metadata.applications import Surroundings
 from scalable.metadata.operations import NewestOperation
@@ -311,6 +313,7 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "maxConsumers": summary.suggestion.limits.maximum,
         "msgAckRate": summary.ack_rate,
         "lagging": summary.is_lagging,
+        "pace": summary.pace,
         "lagThresholdSeconds": summary.thresholds.lag_seconds,
         "clearsInSeconds": summary.clears_in_seconds if status.is_predictable else None,
         "standby": summary.sharing.is_standby if summary.sharing else False,
@@ -529,6 +532,8 @@ class BacklogsQuery(Query):
 def get_backlogs(topic: TopicName, query: BacklogsQuery, subject: Subject) -> rest.Backlogs:
     """Get each segment's largest backlog, size and consumers."""
     stats = subscription_stats.topic_stats(name=topic)
+    readers = [each for each in stats.subscriptions if not is_record(each.subscription.name)]
+    stats = replace(stats, subscriptions=readers)
 
     lagging_summaries = []
     if query.segment_id is not None:

@@ -54,6 +54,7 @@ from scalable.wire.spreadsheets import defuse
 WHOLE_VALUE_BYTES = MAX_UNCOMPRESSED_BYTES
 POLL_INTERVAL_SECONDS = 0.5
 SKIPPED_WARNING = "Messages may be missing, because they are corrupt or were deleted during the scan."
+HELD_BACK_WARNING = "An open transaction hides its own messages and those that were stored after them."
 UNDECODED_WARNING = (
     "Matches may be missing, because some values are encrypted, binary, too large or malformed."
 )
@@ -91,7 +92,7 @@ class MessageReader:
 
 
 def _find_warnings(page: Mapping[str, Any]) -> list[str]:
-    warnings = {"skipped": SKIPPED_WARNING, "undecoded": UNDECODED_WARNING}
+    warnings = {"skipped": SKIPPED_WARNING, "undecoded": UNDECODED_WARNING, "heldBack": HELD_BACK_WARNING}
     return [warning for name, warning in warnings.items() if page.get(name)]
 
 

@@ -4,10 +4,13 @@ import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from hashlib import sha256
+from typing import Literal
 
 from scalable.domain.entries import MIN_TIMESTAMP_US, PART_BIT, EntryId
 from scalable.domain.errors import EntryIdOverflow, InvalidName, InvalidRange
 from scalable.domain.names import SEGMENT_SCHEME, SegmentName, TopicName
+
+Handling = Literal["redriven", "discarded"]
 
 ORIGINAL_TOPIC = "original-topic"
 ORIGINAL_SUBSCRIPTION = "original-subscription"
@@ -194,6 +197,11 @@ def select_handlers(subscriptions: Collection[str]) -> list[str]:
     if REDRIVEN not in subscriptions:
         return list(subscriptions)
     return [name for name in subscriptions if name == REDRIVEN or not records_redrives(name)]
+
+
+def is_record(subscription: str) -> bool:
+    """Return whether a subscription only records redrives or discards. Nothing waits in it."""
+    return subscription.startswith(REDRIVE_PREFIX)
 
 
 def records_redrives(subscription: str) -> bool:

@@ -1,6 +1,7 @@
 """The backend of the topics that this server stores."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidParameter, TopicNotFound
@@ -10,6 +11,7 @@ from scalable.metadata.subscriptions import find_by_name
 from scalable.services.backends.base import PageRequest, SubscriptionRequest
 from scalable.services.effects.seeks import MovePreview, preview_move
 from scalable.services.messages.browse import MessagePage, browse
+from scalable.services.messages.failure_reasons import find_handled
 from scalable.services.messages.publish import Append, NewMessage, Published, publish
 from scalable.services.schemas import registry
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -29,7 +31,7 @@ class LocalBackend:
             problem = "only attached topics have such ids, so use offset"
             raise InvalidParameter(parameter="pulsarId", value=str(request.pulsar_id), problem=problem)
 
-        return browse(
+        page = browse(
             name=self._name,
             filters=request.filters,
             count=request.count,
@@ -39,6 +41,7 @@ class LocalBackend:
             cursor=request.cursor,
             decode=request.decode,
         )
+        return replace(page, handled=find_handled(self._name, page.messages))
 
     def peek(self, subscription: str, *, count: int, heads: bool) -> PeekResult:
         read = peek_heads if heads else peek

@@ -22,6 +22,7 @@ from scalable.domain.attached.topics import PulsarId
 from scalable.domain.errors import BatchInvalid, InvalidParameter, TopicDeleted
 from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import Handling
 from scalable.domain.timelines import offset_counters
 from scalable.metadata import topics
 from scalable.metadata.timelines import current_timeline
@@ -33,7 +34,7 @@ from scalable.services.messages.values import PageDecoder, WriterSchemas
 from scalable.services.timelines import verify_counters
 from scalable.storage.pulsar.catalog import release_connection
 from scalable.storage.registry import get_storage
-from scalable.storage.types import BatchOutcome, BatchSummary, ListedBatch, SegmentKey
+from scalable.storage.types import BatchOutcome, BatchSummary, ListedBatch, SegmentKey, SegmentStats
 from scalable.utils.limited_process import LimitedProcess, LimitExceeded
 from scalable.wire.json_messages import MAX_PAGE_BYTES, page_bytes
 from scalable.wire.records.batch import (
@@ -144,6 +145,8 @@ class MessagePage:
     `skipped` is true if the scan passed over corrupt messages, or over messages that were deleted first.
     `scanned` counts the offsets that this page has passed, and `remaining` those after it. `undecoded` counts
     the values that a search could not read completely. Unless `remaining_exact`, `remaining` is just 0 or 1.
+    `held_back` counts the offsets that an open transaction hides, in the segments that the filters select.
+    `handled` has the state of the dead letters that are done, by segment id and offset.
     """
 
     messages: list[BrowsedMessage]
@@ -154,6 +157,8 @@ class MessagePage:
     remaining: int
     undecoded: int
     remaining_exact: bool = True
+    held_back: int = 0
+    handled: Mapping[tuple[int, int], Handling] = field(default_factory=dict)
 
     @property
     def has_more(self) -> bool:
@@ -186,7 +191,8 @@ def browse(
     """
     # Read the layout first, so that the end offset of every sealed segment is final.
     topic = topics.read(name)
-    retained, growing = _read_stored(topic) if uncommitted else _read_visible(topic, filters)
+    stores = get_storage().segment_stats(incarnation=topic.incarnation)
+    retained, growing = _read_stored(topic, stores) if uncommitted else _read_visible(topic, stores, filters)
     selected = _select(topic, filters, retained)
 
     page = _Page(topic, filters, search, growing, selected, backward, uncommitted, visit)
@@ -212,17 +218,18 @@ def browse(
         scanned=remaining_before - page.remaining,
         remaining=page.remaining,
         undecoded=page.undecoded,
+        held_back=sum(stores[segment_id].end_offset - retained[segment_id].stop for segment_id in selected),
     )
 
 
-def _read_visible(topic: TopicRecord, filters: Filters) -> tuple[dict[int, range], set[int]]:
+def _read_visible(
+    topic: TopicRecord, stores: Mapping[int, SegmentStats], filters: Filters
+) -> tuple[dict[int, range], set[int]]:
     """Return the readable offsets by segment id, and the segments in which more can become readable.
 
     To keep each key in order, an open transaction in a sealed segment holds back its descendants.
     """
     layout = topic.layout
-    stores = get_storage().segment_stats(incarnation=topic.incarnation)
-
     pinned_ids = {
         segment_id
         for segment_id, stats in stores.items()
@@ -242,9 +249,8 @@ def _read_visible(topic: TopicRecord, filters: Filters) -> tuple[dict[int, range
     return readable, pinned_ids | held_back_ids | active_ids
 
 
-def _read_stored(topic: TopicRecord) -> tuple[dict[int, range], set[int]]:
+def _read_stored(topic: TopicRecord, stores: Mapping[int, SegmentStats]) -> tuple[dict[int, range], set[int]]:
     """Like `_read_visible`, as if all transactions had committed."""
-    stores = get_storage().segment_stats(incarnation=topic.incarnation)
     stored = {segment_id: range(stats.first_offset, stats.end_offset) for segment_id, stats in stores.items()}
     return stored, {segment.segment_id for segment in topic.layout.active}
 

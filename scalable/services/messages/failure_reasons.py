@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
+from scalable.domain.subscriptions.dead_letters import Handling
 from scalable.domain.subscriptions.failure_reasons import find_group
-from scalable.metadata import subscriptions
+from scalable.metadata.dead_letters import list_records
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -55,20 +56,32 @@ def count_reasons(*, name: TopicName, cursor: str | None = None) -> tuple[list[R
         visit=groups.add,
     )
 
-    incarnation = subscriptions.get_incarnation(name)
-    names = [subscription.name for subscription in subscriptions.list_for_topic(incarnation)]
-    redrives = list(filter(dead_letters.records_redrives, dead_letters.select_handlers(names)))
-    discards = [dead_letters.DISCARDED] if dead_letters.DISCARDED in names else []
-    redriven = _find_acknowledged(incarnation, redrives, page.messages)
-    discarded = _find_acknowledged(incarnation, discards, page.messages) - redriven
-
+    handled = find_handled(name, page.messages)
     counts = []
     for reason, letters in groups.letters_by_reason.items():
-        ids = {(letter.segment_id, letter.offset) for letter in letters}
+        states = [handled.get((letter.segment_id, letter.offset)) for letter in letters]
         counts.append(
-            ReasonCount(reason, len(letters), len(ids & redriven), len(ids & discarded), letters[0])
+            ReasonCount(reason, len(letters), states.count("redriven"), states.count("discarded"), letters[0])
         )
     return sorted(counts, key=lambda count: -count.messages), page
+
+
+def find_handled(name: TopicName, letters: Sequence[BrowsedMessage]) -> dict[tuple[int, int], Handling]:
+    """Return which of a topic's messages were redriven or discarded, by segment id and offset."""
+    records = list_records(name) if letters else []
+    if not records:
+        return {}
+
+    incarnation = records[0][0]
+    names = [record for _, record in records]
+    redrives = list(filter(dead_letters.records_redrives, dead_letters.select_handlers(names)))
+    discards = [dead_letters.DISCARDED] if dead_letters.DISCARDED in names else []
+
+    # A discard of all dead letters also passes those that were redriven before.
+    handled: dict[tuple[int, int], Handling] = {}
+    handled |= dict.fromkeys(_find_acknowledged(incarnation, discards, letters), "discarded")
+    handled |= dict.fromkeys(_find_acknowledged(incarnation, redrives, letters), "redriven")
+    return handled
 
 
 def _find_acknowledged(

@@ -253,7 +253,9 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
         raise TopicNotFound(topic=str(name))
 
     current = [
-        replace(
+        summary
+        if levels.is_redrive
+        else replace(
             summary,
             backlog=levels.backlog if levels.is_backlog_known and not measured.is_stale else None,
             is_backlog_known=levels.is_backlog_known,

@@ -62,6 +62,9 @@ class MessagePage(TypedDict):
     `scanned` counts the messages that this request passed, and `remaining` those that are left. `undecoded`
     counts those that did not match a search, but whose values are encrypted, binary, too large or malformed.
     Pulsar cannot count messages, so for an attached topic `remainingExact` is false, and `remaining` 0 or 1.
+
+    Up to `heldBack` further messages are hidden, because they belong to an open transaction or follow one.
+    `handled` says which dead letters of this page were redriven or discarded, by `SEGMENT_ID:OFFSET`.
     """
 
     messages: list[BrowsedMessage]
@@ -72,6 +75,8 @@ class MessagePage(TypedDict):
     scanned: int
     remaining: int
     remainingExact: NotRequired[bool]
+    heldBack: NotRequired[int]
+    handled: NotRequired[dict[str, Literal["redriven", "discarded"]]]
     undecoded: int
 
 

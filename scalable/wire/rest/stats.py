@@ -267,6 +267,7 @@ class SubscriptionSummary(Diagnosed, FigureFlags, SubscriptionActions):
 
     If `lagExact` is false, as it can be for an attached topic, the message is at least that old.
     It is `lagging` from `lagThresholdSeconds`, plus two intervals of a running `job`. -1 means never.
+    `pace` tells earlier whether its consumers keep up. It is null without consumers or a job, and in a pause.
     The stats are null until the first measurement, and while they are unknown.
     With `backlogInEntries`, `suggestedConsumers` is only the present number, and at least 1.
     `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes, at 80% load.
@@ -304,6 +305,7 @@ class SubscriptionSummary(Diagnosed, FigureFlags, SubscriptionActions):
     maxConsumers: NotRequired[int | None]
     msgAckRate: float | None
     lagging: bool
+    pace: NotRequired[Literal["keeping_up", "behind", "falling_behind"] | None]
     lagThresholdSeconds: NotRequired[int]
     clearsInSeconds: int | None
     standby: NotRequired[bool | None]

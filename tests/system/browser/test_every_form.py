@@ -886,7 +886,7 @@ async def test_operator_actions(trials, processes, repeat):
         ),
         Form(
             f"{CARTS_PAGE}/messages",
-            ["Repair", "Skip a corrupt batch"],
+            ["Skip a corrupt batch…"],
             {"segmentId": "0", "offset": "0"},
             bad=[({"segmentId": "9"}, "9")],
             again=Attempt(values={"offset": "2"}),

@@ -194,9 +194,14 @@ async def test_redrive_a_dead_letter(console: Console) -> None:
     origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}
     console.call("POST", f"{TOPIC}-failed/messages", {"value": "try again", "properties": origin})
     await console.open_topic("orders-failed", "messages?message=0:0")
-    await dialog.get_by_role("link", name="Redrive").click()
-    await click(page, "Redrive")
-    await expect(page.locator("#messages tbody tr").first).to_contain_text("try again")
+    await click(page, "Redrive this message")
+    await dialog.get_by_role("button", name="Redrive", exact=True).click()
+    await expect(page.locator("#messages tbody tr").first).to_contain_text("Redriven")
+    assert [message["value"] for message in console.call("GET", MESSAGES)["messages"]] == ["try again"]
+
+    await page.get_by_role("link", name="0:0").click()
+    await expect(dialog.get_by_role("button", name="Edit and resend")).to_be_disabled()
+    await console.screenshot("redriven")
 
 
 @pytest.mark.nightly
@@ -208,8 +213,7 @@ async def test_skip_a_corrupt_batch(console: Console) -> None:
     await run_sync(corrupt_batch, console.call("GET", TOPIC)["incarnation"], 2, "body")
     await console.open_topic("orders", "messages?segment=0")
     await expect(page.get_by_text("Some messages may be missing")).to_be_visible()
-    await click(page, "Repair")
-    await click(page, "Skip a corrupt batch")
+    await click(page, "Skip a corrupt batch…")
     await dialog.get_by_label("Offset").fill("2")
     await console.screenshot("skip-corrupt")
     await click(page, "Skip batch")

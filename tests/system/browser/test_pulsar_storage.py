@@ -9,7 +9,6 @@ from scalable.services.diagnosis.runs import diagnose
 from scalable.services.storage import sweep_storage
 from scalable.storage.pulsar import catalog
 from tests.support.console import Console
-from tests.support.form_trials import Attempt, Form, Trials
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster
 from tests.support.waiting import wait_until
@@ -61,16 +60,15 @@ async def test_preview_and_skip_lost_batches(console: Console, pulsar_cluster: P
     await expect(page.get_by_text("Pulsar has lost the payloads")).to_be_hidden()
 
 
-async def test_lost_batches_are_dropped_only_once(trials: Trials, pulsar_cluster: PulsarCluster) -> None:
-    await run_sync(lose_a_batch, trials.console, pulsar_cluster)
-    nothing = Attempt("done:.*Nothing was dropped")
+async def test_lost_batches_are_dropped_only_once(console: Console, pulsar_cluster: PulsarCluster) -> None:
+    await run_sync(lose_a_batch, console, pulsar_cluster)
+    page = console.page
 
-    await trials.run(
-        Form(
-            "/topics/public/default/orders/messages",
-            ["Repair", "Skip lost batches"],
-            result=(f"{TOPIC}/lostBatches#segments", r"^\[\]"),
-            again=nothing,
-            late=nothing,
-        )
-    )
+    await console.open_topic("orders", "messages")
+    await page.get_by_role("button", name="Skip lost batches…").click()
+    await expect(page.get_by_role("dialog")).to_contain_text("Pulsar has lost 3 messages")
+    console.call("POST", f"{TOPIC}/skipLostBatches")
+
+    await page.get_by_role("button", name="Skip batches").click()
+    await expect(page.get_by_text("Nothing was dropped")).to_be_visible()
+    await expect(page.get_by_role("button", name="Skip lost batches…")).to_be_hidden()

@@ -193,3 +193,18 @@ def test_subscriptions_are_bounded(rest: Rest, topic: TopicRecord, monkeypatch: 
     assert (list(found["messages"][0]["subscriptions"]), found["omittedSubscriptions"]) == (["queue"], 1)
     assert states(rest, "stream", "&subscription=stream") == ["unacknowledged"]
     assert rest.error("GET", f"{TOPIC}/trace?key=k&subscription=none") == (404, "subscription_not_found")
+
+
+def test_list_mentions_the_messages_that_a_transaction_hides(rest: Rest, topic: TopicRecord) -> None:
+    def read() -> tuple[int, int]:
+        page = rest.json(f"{TOPIC}/messages")
+        return len(page["messages"]), page["heldBack"]
+
+    publish(rest, "before")
+    transaction_id = begin()
+    publish(rest, "inside", transaction_id)
+    publish(rest, "behind")
+    assert read() == (1, 2)
+
+    commit(transaction_id)
+    assert read() == (3, 0)

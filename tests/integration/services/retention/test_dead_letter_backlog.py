@@ -12,6 +12,7 @@ from scalable.models import Installation, Subscription, Topic
 from scalable.services import retention
 from scalable.services.decoding import Scan
 from scalable.services.quotas import sweep_quotas, trim_acknowledged
+from scalable.services.stats.collector import collect_stats
 from scalable.services.subscriptions import failed_messages
 from tests.support.rest.client import NAMESPACE
 from tests.support.services.aged_topics import acknowledge, age, retained_ids, set_retention, split, subscribe
@@ -262,3 +263,21 @@ def test_discard_refuses_an_ordinary_topic_and_a_missing_message(letters):
         letters.rest.call("POST", f"{letters.path}/discardSelectedDeadLetters", selection).status_code == 400
     )
     assert letters.after_a_month() == "abc"
+
+
+def test_dead_letter_says_what_became_of_it_and_is_no_backlog(rest, letters):
+    assert rest.json(f"{letters.path}/messages")["handled"] == {}
+
+    letters.post("discardSelectedDeadLetters", {"messages": [{"segmentId": 0, "offset": 0}]})
+    letters.redrive("&maxMessages=1")
+    assert rest.json(f"{letters.path}/messages")["handled"] == {"0:0": "discarded", "0:1": "redriven"}
+
+    letters.add("d")
+    letters.post("discardDeadLetters")
+    handled = rest.json(f"{letters.path}/messages")["handled"]
+    assert [handled[f"0:{offset}"] for offset in (0, 1, 3)] == ["discarded", "redriven", "discarded"]
+
+    collect_stats()
+    records = rest.json(f"{letters.path}/stats/summary")["subscriptions"]
+    assert {(row["msgBacklog"], row["lagMs"], row["suggestedConsumers"]) for row in records} == {(0, 0, 0)}
+    assert rest.json(f"{letters.path}/backlogs")["totals"] == {}

@@ -231,7 +231,7 @@ export function errorState(error, retry) {
     tone: "danger",
     title: isInvalid ? "Check your input" : "Could not load data",
     text: error.message,
-    actions: retry && !isInvalid && button("Retry", { onclick: retry }),
+    actions: [retry && !isInvalid && button("Retry", { onclick: retry }), error.actions],
   });
 }
 

@@ -17,10 +17,10 @@ import {
   render,
   segmented,
   toast,
-  topicUrl,
 } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { fieldColumn, parseValue, pinButton, propertyColumn, REASON_PROPERTY } from "./columns.js";
+import { describeHandled, handledPill } from "./handling.js";
 import { indentedParts, isJson } from "./json_text.js";
 import { nextBanner, selectNext } from "./next.js";
 import { openResend } from "./produce.js";
@@ -132,10 +132,16 @@ function actions(message, dialog, onSent) {
       icon: "pencil",
       permission,
       needs: "resend",
-      disabledReason,
+      disabledReason: describeHandled(message) ?? disabledReason,
       onclick: edit,
     }),
-    isLetter && button("Redrive this message", { icon: "rotate-ccw", permission, onclick: redrive }),
+    isLetter &&
+      button("Redrive this message", {
+        icon: "rotate-ccw",
+        permission,
+        disabledReason: describeHandled(message),
+        onclick: redrive,
+      }),
   );
 }
 
@@ -248,7 +254,6 @@ function deadLetterBanner(message) {
     return banner({ tone: "warning", text });
   }
   if (!target) return null;
-  const href = topicUrl(target, "messages", { action: "redrive", subscription, deadLetterTopic: topic.name });
   return banner({
     tone: "warning",
     text: [
@@ -256,7 +261,7 @@ function deadLetterBanner(message) {
       textPreview(subscription || target),
       ".",
     ],
-    actions: button("Redrive all…", { href }),
+    actions: handledPill(message),
   });
 }
 

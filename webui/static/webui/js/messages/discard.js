@@ -2,14 +2,17 @@
 
 import { actionDialog, api, format, h, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
+import { describeSkipped } from "./handling.js";
 import { messageId, textPreview } from "./values.js";
 
 const DESCRIPTION = "No redrive publishes them afterwards, and the topic's retention applies to them.";
 const COMMON = { submitLabel: "Discard", permission: /** @type {const} */ ("admin"), danger: true };
 
-/** @param {number} discarded @param {() => void} onSent */
-function report(discarded, onSent) {
-  toast(`Discarded ${format.count(discarded, "dead letter")}.`);
+/** @param {number} discarded @param {() => void} onSent @param {Api.MessageId[]} [selected] */
+function report(discarded, onSent, selected = []) {
+  const note =
+    selected.length > discarded ? ` ${describeSkipped(selected, selected.length - discarded)}` : "";
+  toast(`Discarded ${format.count(discarded, "dead letter")}.${note}`, note ? "warning" : "success");
   onSent();
 }
 
@@ -72,6 +75,6 @@ export function openSelectedDiscard(letters, onSent) {
       body: { messages: letters.map(({ segmentId, offset }) => ({ segmentId, offset })) },
     }),
     cli: () => ["messages", "discard", topic.name, ...letters.flatMap((letter) => ["-m", messageId(letter)])],
-    onSuccess: ({ discarded }) => report(discarded, onSent),
+    onSuccess: ({ discarded }) => report(discarded, onSent, letters),
   });
 }

@@ -33,12 +33,14 @@ import {
 import { messageLink } from "./details.js";
 import { openSelectedDiscard } from "./discard.js";
 import { openDownload } from "./download.js";
+import { handledPill } from "./handling.js";
 import { statedOrigin } from "./origins.js";
 import { openProduce } from "./produce.js";
 import { FIELD_VALUE_BYTES, PAGE_SIZE, read, readTail, TAIL_SIZE } from "./reader.js";
 import { hideReasons, recountReasons, showReasons } from "./reasons.js";
 import { findOrigin, MAX_MESSAGES_PER_REQUEST, openReasonRedrive, openSelectedRedrive } from "./redrive.js";
 import { Scan, scanProgress, scanWarnings } from "./scan.js";
+import { repairButtons } from "./skip.js";
 import { messageId, textPreview, valuePreview, visible } from "./values.js";
 
 const MODES = { newest: "Newest first", oldest: "Oldest first", tail: "Live tail" };
@@ -169,7 +171,13 @@ function buildColumns() {
     {
       label: hasOffsets() ? "Segment:offset" : "Segment:id",
       cell: (message) =>
-        h("div", { class: "row nowrap" }, checkbox(message), messageLink(messageId(message))),
+        h(
+          "div",
+          { class: "row nowrap" },
+          checkbox(message),
+          messageLink(messageId(message)),
+          handledPill(message),
+        ),
     },
     {
       label: hasOffsets() ? "Stored" : "Published",
@@ -227,7 +235,7 @@ function selectionBar() {
   const clear = () => select([...selected.values()], false);
   function onSent() {
     clear();
-    recountReasons();
+    showHandled();
   }
   const reason = params.get("reason");
   return [
@@ -236,7 +244,7 @@ function selectionBar() {
       button("Redrive all of this reason…", {
         icon: "rotate-ccw",
         permission: "consume",
-        onclick: () => openReasonRedrive(reason, letters[0], recountReasons),
+        onclick: () => openReasonRedrive(reason, letters[0], showHandled),
       }),
     button("Select page", { key: "page", variant: "quiet", onclick: () => select(letters, true) }),
     selected.size > 0 && [
@@ -265,9 +273,11 @@ function empty() {
     return emptyState({
       icon: "search",
       title: "No messages match these filters",
+      text: /^\s|\s$/.test(params.get("key", "")) && "The key begins or ends with a space, which counts.",
       actions: button("Clear filters", { onclick: () => params.set(noFilters()) }),
     });
   }
+  if (page.heldBack > 0) return emptyState({ icon: "clock", title: "No messages can be read yet" });
   const actions = [produceButton(), button("Connect an application", { href: topic.url("connect") })];
   return emptyState({
     title: "No messages",
@@ -324,7 +334,7 @@ function draw() {
       banner({
         text: "Messages arrived faster than the tail can show them, so it skipped ahead. Filter by key or segment to see fewer.",
       }),
-    scanWarnings(page),
+    scanWarnings(page, reloadList),
   );
 }
 
@@ -338,12 +348,18 @@ function loadPage(query) {
     wanted: PAGE_SIZE,
     cursor,
     onChange,
-  }).step();
+  })
+    .step()
+    .catch(offerRepair);
+}
+
+function offerRepair(error) {
+  throw Object.assign(error, { actions: repairButtons(error, reloadList) });
 }
 
 function loadTail(filters) {
   if (isTailHeld && page) return page;
-  return readTail({ ...filters, maxValueBytes: valueBytes() }, page);
+  return readTail({ ...filters, maxValueBytes: valueBytes() }, page).catch(offerRepair);
 }
 
 function holdButton() {
@@ -429,13 +445,14 @@ function listTools(filters) {
 }
 
 export function startList() {
+  const trimmed = (name) => params.get(name)?.trim() || null;
   const segmentId = params.integer("segment");
   const offset = segmentId === null ? null : params.integer("offset");
   const filters = {
     key: params.get("key"),
-    text: params.get("text"),
-    field: params.get("field"),
-    property: params.get("property"),
+    text: trimmed("text"),
+    field: trimmed("field"),
+    property: trimmed("property"),
     reason: params.get("reason"),
     segmentId,
     offset,
@@ -485,6 +502,12 @@ function restart() {
 
 export function reloadList() {
   restart();
+  recountReasons();
+}
+
+/** Show which dead letters a redrive or a discard has taken. */
+function showHandled() {
+  polling?.refresh();
   recountReasons();
 }
 

@@ -154,10 +154,18 @@ export function openResend(message, onSent) {
       },
     ],
     request,
+    async send(values) {
+      /** @type {any} */
+      const response = await api.send(request(values));
+      if (!origin || response.redriven) return response;
+      // As an error, this keeps the dialog open, and with it the user's edit.
+      const reason =
+        "Nothing was sent, because this dead letter has been redriven or discarded in the meantime.";
+      throw new api.ApiError(409, { reason });
+    },
     onSuccess(response) {
-      if (!origin) reportStored(response);
-      else if (response.redriven) toast("Redrove the edited copy.");
-      else toast("Nothing was sent, because this dead letter had already been redriven.", "warning");
+      if (origin) toast("Redrove the edited copy.");
+      else reportStored(response);
       onSent();
     },
   });

@@ -2,6 +2,7 @@
 
 import { api } from "../kit/index.js";
 import { topic } from "../topic/store.js";
+import { noteHandled } from "./handling.js";
 import { whenAdmitted } from "./requests.js";
 
 export const PAGE_SIZE = 50;
@@ -18,8 +19,13 @@ const MAX_REQUESTS_PER_PAGE = 4;
  * Send one request to "messages" or "trace".
  * @param {any} query @param {"messages"|"trace"} [resource] @returns {Promise<any>}
  */
-export function read({ maxValueBytes = PREVIEW_BYTES, ...query }, resource = "messages") {
-  return whenAdmitted(() => api.get(topic.path(resource), { maxValueBytes, decode: true, ...query }));
+export async function read({ maxValueBytes = PREVIEW_BYTES, ...query }, resource = "messages") {
+  /** @type {any} */
+  const page = await whenAdmitted(() =>
+    api.get(topic.path(resource), { maxValueBytes, decode: true, ...query }),
+  );
+  if (resource === "messages") noteHandled(page);
+  return page;
 }
 
 /** Try to fill a page. The server bounds each scan, so a search for a rare key returns short pages. */
@@ -54,5 +60,6 @@ export async function readTail(filters, previous) {
     tailCursor: page.cursor,
     skipped: previous.skipped || page.skipped,
     jumped: previous.jumped,
+    heldBack: page.heldBack,
   };
 }

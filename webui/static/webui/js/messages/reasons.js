@@ -156,7 +156,7 @@ function draw() {
   render(byId("reason-progress"), scan.last && progress());
   render(
     byId("reason-counts"),
-    scanWarnings(scan),
+    scanWarnings(scan, recountReasons),
     shown.length > 0 && reasonTable(shown),
     (isExpanded || shown.length < counts.length) && expander(counts.length - shown.length),
   );

@@ -14,6 +14,7 @@ import {
 } from "../kit/index.js";
 import { redrivePeerWarning } from "../replication/shared_progress.js";
 import { topic } from "../topic/store.js";
+import { describeSkipped } from "./handling.js";
 import { groupByOrigin, statedOrigin } from "./origins.js";
 import { addProgress } from "./progress.js";
 import { readMessage } from "./requests.js";
@@ -289,7 +290,7 @@ function describePreview({ target }, { redriven, skipped, scanned, remaining }) 
   return h(
     "p",
     {},
-    ["Publishes ", h("b", {}, count), ` to ${target}, without any that were redriven before.`],
+    ["Publishes ", h("b", {}, count), ` to ${target}, without any that were redriven or discarded before.`],
     remaining > 0 && ` The preview searched only the oldest ${searched}.`,
     skipped > 0 && ` It leaves ${format.number(skipped)} that failed on another subscription.`,
   );
@@ -344,7 +345,7 @@ export function openSelectedRedrive(letters, onSent) {
     },
     onSuccess(redriven) {
       const skipped = letters.length - redriven;
-      const note = skipped > 0 ? ` Skipped ${format.number(skipped)} that had already been redriven.` : "";
+      const note = skipped > 0 ? ` ${describeSkipped(letters, skipped)}` : "";
       toast(`Redrove ${format.count(redriven, "message")}.${note}`, note ? "warning" : "success");
       onSent();
     },

@@ -1,6 +1,7 @@
 /** Read single messages of any topic, within its delivery rate limit. */
 
-import { api } from "../kit/index.js";
+import { api, config } from "../kit/index.js";
+import { noteHandled } from "./handling.js";
 import { messageId } from "./values.js";
 
 const MAX_THROTTLED_MS = 20_000;
@@ -40,7 +41,10 @@ export async function readMessage(topic, id, maxValueBytes) {
     count: 1,
     decode: true,
   };
-  const { messages } = await whenAdmitted(() => api.get(api.path("scalable", topic, "messages"), query));
+  const page = await whenAdmitted(() => api.get(api.path("scalable", topic, "messages"), query));
+  if (topic === config.topic) noteHandled(page);
+
+  const { messages } = page;
   if (messages.length === 0 || messageId(messages[0]) !== messageId(id))
     throw new api.ApiError(404, {
       reason: "This message does not exist.",

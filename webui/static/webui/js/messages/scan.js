@@ -1,6 +1,7 @@
 /** A scan of a topic in bounded requests, which the user can stop and continue. */
 
-import { api, banner, button, format, h } from "../kit/index.js";
+import { api, banner, button, format, h, pageUrl } from "../kit/index.js";
+import { repairButtons, skipCorruptButton } from "./skip.js";
 
 export class Scan {
   messages = [];
@@ -32,6 +33,10 @@ export class Scan {
 
   get hasMore() {
     return this.last?.hasMore ?? true;
+  }
+
+  get heldBack() {
+    return this.last?.heldBack ?? 0;
   }
 
   get isDone() {
@@ -107,12 +112,18 @@ export function scanControls(scan, label) {
 }
 
 /** Explain why results may be missing. */
-export const scanWarnings = ({ error, skipped, undecoded }) => [
-  error && banner({ tone: "danger", text: error.message }),
+export const scanWarnings = ({ error, skipped, undecoded, heldBack }, onRepaired) => [
+  error && banner({ tone: "danger", text: error.message, actions: repairButtons(error, onRepaired) }),
+  heldBack > 0 &&
+    banner({
+      text: `An open transaction hides up to ${format.count(heldBack, "message")}: its own, and those that were stored after them.`,
+      actions: button("View transactions", { href: pageUrl("transactions") }),
+    }),
   skipped &&
     banner({
       tone: "warning",
       text: "Some messages may be missing, because they are corrupt or were deleted during the scan.",
+      actions: skipCorruptButton(onRepaired),
     }),
   undecoded > 0 &&
     banner({

@@ -1,9 +1,25 @@
-/** The Skip a corrupt batch dialog. */
+/** Drop batches that cannot be read. That cannot be undone, so only the error that it cures offers it. */
 
-import { actionDialog, format, params, toast } from "../kit/index.js";
+import { actionDialog, button, format, params, supports, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
+import { openSkipLost } from "./lost.js";
 
-export function openSkipCorrupt(onSkipped) {
+/** @param {() => void} onSkipped @param {{segment_id?: number, offset?: number}} [position] */
+export const skipCorruptButton = (onSkipped, position = {}) =>
+  supports("localStorage") &&
+  button("Skip a corrupt batch…", {
+    permission: "admin",
+    onclick: () => openSkipCorrupt(position, onSkipped),
+  });
+
+/** @param {{code?: string, fields?: any}} error @param {() => void} onSkipped */
+export const repairButtons = ({ code, fields }, onSkipped) =>
+  code === "stored_batch_lost" && [
+    skipCorruptButton(onSkipped, fields),
+    button("Skip lost batches…", { permission: "admin", onclick: () => openSkipLost(topic.name, onSkipped) }),
+  ];
+
+function openSkipCorrupt(position, onSkipped) {
   actionDialog({
     title: "Skip a corrupt batch",
     submitLabel: "Skip batch",
@@ -18,7 +34,7 @@ export function openSkipCorrupt(onSkipped) {
         type: "number",
         min: 0,
         required: true,
-        value: params.integer("segment"),
+        value: position.segment_id ?? params.integer("segment"),
         errorCodes: ["segment_not_found"],
       },
       {
@@ -27,7 +43,7 @@ export function openSkipCorrupt(onSkipped) {
         type: "number",
         min: 0,
         required: true,
-        value: params.integer("offset"),
+        value: position.offset ?? params.integer("offset"),
         help: "The consumer's error gives the segment and the offset.",
         errorCodes: ["invalid_parameter"],
       },

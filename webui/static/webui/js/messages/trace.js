@@ -204,7 +204,12 @@ function showEarlier() {
 function draw(unchecked) {
   const messages = scan.messages.toReversed();
   const canShowMore = scan.isDone && scan.hasMore && scan.wanted < MAX_MESSAGES;
-  render(byId("trace-progress"), scanProgress(scan), scanWarnings(scan), notes(scan.last, unchecked));
+  render(
+    byId("trace-progress"),
+    scanProgress(scan),
+    scanWarnings(scan, startTrace),
+    notes(scan.last, unchecked),
+  );
   render(
     byId("trace-messages"),
     path(scan.last.path, messages),

@@ -12,6 +12,8 @@ function listExceptions({ problemCount, pausedCount }) {
   ].filter(({ count }) => count > 0);
 }
 
+const SHORT_LAG_MS = 5000;
+
 /** @param {Api.Application} application */
 function statusCell(application) {
   const exceptions = listExceptions(application);
@@ -26,7 +28,9 @@ function statusCell(application) {
   if (application.msgBacklog === null) return pill(isUnknown ? "Unknown" : "Not measured yet");
   if (application.lagMs === null) return pill("Lag unknown");
   if (application.lagExact === false) return pill("No lag seen");
-  return application.consumerCount > 0 ? pill("Keeping up", "success") : pill("Not lagging");
+  // The sums cannot tell whether a longer lag grows. The application's page does.
+  const keepsUp = application.consumerCount > 0 && application.lagMs < SHORT_LAG_MS;
+  return keepsUp ? pill("Keeping up", "success") : pill("Not lagging");
 }
 
 /** @type {Record<string, import("../kit/table.js").Column<Api.Application>>} */

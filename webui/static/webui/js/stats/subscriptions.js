@@ -17,11 +17,15 @@ export const subscriptionEnvironment = (row) =>
 export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
 /** Whether the subscription holds the backlog for a peer. */
 export const isReserved = (name) => name.startsWith("__replication.");
+/** Whether the subscription only records which dead letters were redriven or discarded. Nothing waits in it. */
+export const isRecord = (name) => name.startsWith("dlq-redrive-");
 /** Whether the subscription is one of the server's own, which belong to no application. */
-export const isInternal = (name) => isReserved(name) || name.startsWith("dlq-redrive-");
+export const isInternal = (name) => isReserved(name) || isRecord(name);
 /** Say why a bulk action must leave a subscription out. Moving it would lose or repeat messages unseen. */
-export const describeInternal = (name) =>
-  isInternal(name) && (isReserved(name) ? "replication link" : "record of redrives");
+export function describeInternal(name) {
+  if (isRecord(name)) return name === "dlq-redrive-discarded" ? "record of discards" : "record of redrives";
+  return isReserved(name) && "replication link";
+}
 
 /** @param {Pick<Api.SubscriptionSummary, "topic"|"type"|"exclusive"|"consumerCount">} subscription */
 export function typeLabel({ topic, type, exclusive, consumerCount }) {
@@ -82,6 +86,17 @@ function pauseStatus(row) {
   return [element, problem && problem.kind !== "lag" && [" ", statusPill(row)]];
 }
 
+/**
+ * Return the text and the tone for a subscription that is being read.
+ * @param {Pick<Api.SubscriptionSummary, "lagging"|"pace"|"lagExact">} row @returns {[string, string?]}
+ */
+export function describeProgress({ lagging, pace, lagExact }) {
+  if (lagging) return ["Lagging", "warning"];
+  if (pace === "falling_behind") return ["Falling behind", "warning"];
+  if (pace === "behind") return ["Behind"];
+  return lagExact === false ? ["No lag seen"] : ["Keeping up", "success"];
+}
+
 /** @param {Api.SubscriptionSummary} row */
 function status(row) {
   if (row.pause) return pauseStatus(row);
@@ -91,14 +106,20 @@ function status(row) {
     return pill(row.stale || row.backlogKnown === false ? "Unknown" : "Not measured yet");
   if (row.lagMs === null) return pill("Lag unknown");
   // A lag becomes a problem only once its cause is known.
-  const unproven = row.lagExact === false && pill("No lag seen");
-  const progress = row.lagging ? pill("Lagging", "warning") : unproven || pill("Keeping up", "success");
-  if (row.consumerCount > 0 || row.job?.running) return statusPill(row) ?? progress;
+  if (row.consumerCount > 0 || row.job?.running) return statusPill(row) ?? pill(...describeProgress(row));
   if (isInternal(row.name)) return statusPill(row) ?? pill(format.capitalize(describeInternal(row.name)));
   if (row.suggestedConsumers === 0 && row.suggestionReason === "idle" && !row.job)
     return statusPill(row) ?? pill("Scaled to zero", "success");
   if (row.job?.finished) return statusPill(row) ?? pill("Between runs");
   return statusPill(row) ?? pill(row.job ? "Job stopped" : "No consumers");
+}
+
+/** @param {Api.SubscriptionSummary} row */
+function backlogCell(row) {
+  if (isRecord(row.name)) return "–";
+  if (row.backlogExact !== false || row.backlogInEntries) return backlogLabel(row);
+  const title = "An estimate: the messages are too many to count";
+  return h("span", { title }, `≈ ${format.number(row.msgBacklog)}`);
 }
 
 /** @type {Record<string, import("../kit/table.js").Column<Api.SubscriptionSummary>>} */
@@ -122,7 +143,10 @@ export const subscriptionColumns = {
     priority: 2,
     numeric: true,
     cell: (row) =>
-      row.lagMs === null || isAttached(row.topic) || (row.job && row.consumerCount === 0)
+      row.lagMs === null ||
+      isInternal(row.name) ||
+      isAttached(row.topic) ||
+      (row.job && row.consumerCount === 0)
         ? "–"
         : format.number(row.suggestedConsumers),
   },
@@ -139,16 +163,15 @@ export const subscriptionColumns = {
     sort: "backlog",
     numeric: true,
     value: (row) => row.msgBacklog,
-    cell: (row) =>
-      row.backlogExact === false && !row.backlogInEntries
-        ? h(
-            "span",
-            { title: "An estimate: the messages are too many to count" },
-            `≈ ${format.number(row.msgBacklog)}`,
-          )
-        : backlogLabel(row),
+    cell: backlogCell,
   },
-  lag: { label: "Lag", sort: "lag", numeric: true, value: (row) => row.lagMs, cell: lagLabel },
+  lag: {
+    label: "Lag",
+    sort: "lag",
+    numeric: true,
+    value: (row) => row.lagMs,
+    cell: (row) => (isRecord(row.name) ? "–" : lagLabel(row)),
+  },
   clears: { label: "Clears in", priority: 2, numeric: true, cell: clearsIn },
 };
 

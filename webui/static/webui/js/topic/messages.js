@@ -4,12 +4,10 @@ import { button, byId, can, menu, onAction, params, render, segmented, supports 
 import { showSelectedMessage } from "../messages/details.js";
 import { openDiscard } from "../messages/discard.js";
 import { mountList, reloadList, showNewest, startList, stopList } from "../messages/list.js";
-import { openSkipLost } from "../messages/lost.js";
 import { openProduce } from "../messages/produce.js";
 import { read } from "../messages/reader.js";
 import { findOrigin, openRedrive } from "../messages/redrive.js";
 import { watchSealedFilter } from "../messages/sealed_filter.js";
-import { openSkipCorrupt } from "../messages/skip.js";
 import { mountTrace, startTrace, stopTrace } from "../messages/trace.js";
 import { showUnfinished } from "../messages/unfinished_uploads.js";
 import { openUpload } from "../messages/upload.js";
@@ -77,16 +75,6 @@ render(
       permission: "admin",
       needs: "redrive",
       onclick: () => openDiscard(null, showNewest),
-    }),
-    button("Skip a corrupt batch", {
-      permission: "admin",
-      needs: "localStorage",
-      onclick: () => openSkipCorrupt(reload),
-    }),
-    button("Skip lost batches", {
-      permission: "admin",
-      needs: "localStorage",
-      onclick: () => openSkipLost(topic.name, reload),
     }),
   ]),
 );

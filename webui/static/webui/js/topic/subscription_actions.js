@@ -27,15 +27,15 @@ import { explainNoNext, readNext } from "../messages/requests.js";
 import { messageSummary } from "../messages/summary.js";
 import { messageId } from "../messages/values.js";
 import { peerWarning } from "../replication/shared_progress.js";
-import { applicationUrl, isInternal, isReserved } from "../stats/subscriptions.js";
+import { applicationUrl, isInternal, isRecord, isReserved } from "../stats/subscriptions.js";
 import { clearRequest } from "../subscriptions/clear.js";
 import { pauseButton } from "../subscriptions/pause.js";
 import { positionOfChoice } from "../subscriptions/position_of.js";
 import { rateLimitButton } from "../subscriptions/rate_limit.js";
+import { refusal } from "../subscriptions/refusals.js";
 import { RESET_STARTS, resetFields, resetTime, timeField } from "../subscriptions/reset.js";
 import { describeLastMove, undoRequest } from "../subscriptions/undo.js";
 import { topic } from "./store.js";
-import { refusal } from "../subscriptions/refusals.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
 const isStoredHere = () => !config.attached;
@@ -187,30 +187,40 @@ export function subscriptionButtons(subscription, replication) {
       replication?.standby && pill(`Standby of ${replication.activePeer}`, "accent"),
       replication?.conflict && pill("Replication conflict", "danger"),
     ),
-    button("Next message", {
-      icon: "mail",
-      needs: "readMessages",
-      href: topic.url("messages", { nextOf: name }),
-      disabledReason: can("read")
-        ? type === "CHECKPOINT" && "The application sets the position of a checkpoint group."
-        : `Requires the read permission on ${topic.name}.`,
-    }),
+    !isRecord(name) &&
+      button("Next message", {
+        icon: "mail",
+        needs: "readMessages",
+        href: topic.url("messages", { nextOf: name }),
+        disabledReason: can("read")
+          ? type === "CHECKPOINT" && "The application sets the position of a checkpoint group."
+          : `Requires the read permission on ${topic.name}.`,
+      }),
     pauseButton(subscription),
     !subscription.rateLimit && !isInternal(name) && rateLimitButton(subscription, "Limit rate…"),
-    button("Reset…", {
-      disabledReason: refusal(subscription, "seek"),
-      needs: "seek",
-      icon: "rotate-ccw",
-      onclick: () => openReset(name).catch(report),
-    }),
-    menu("More", [
-      button("Skip…", { disabledReason: refusal(subscription, "skip"), needs: "skip", icon: "skip-forward", onclick: () => openSkip(name) }),
-      button("Clear backlog…", {
-        disabledReason: refusal(subscription, "clearBacklog"),
-        needs: "clearBacklog",
-        icon: "eraser",
-        onclick: () => openClear(name),
+    // Moving a record would redrive dead letters twice, or never.
+    !isRecord(name) &&
+      button("Reset…", {
+        disabledReason: refusal(subscription, "seek"),
+        needs: "seek",
+        icon: "rotate-ccw",
+        onclick: () => openReset(name).catch(report),
       }),
+    menu("More", [
+      !isRecord(name) &&
+        button("Skip…", {
+          disabledReason: refusal(subscription, "skip"),
+          needs: "skip",
+          icon: "skip-forward",
+          onclick: () => openSkip(name),
+        }),
+      !isRecord(name) &&
+        button("Clear backlog…", {
+          disabledReason: refusal(subscription, "clearBacklog"),
+          needs: "clearBacklog",
+          icon: "eraser",
+          onclick: () => openClear(name),
+        }),
       isStoredHere() &&
         type === "STREAM" &&
         button(exclusive ? "Share segments…" : "Make exclusive…", {
@@ -461,7 +471,11 @@ export function lastMove(name, details) {
     "span",
     { class: "row" },
     h("span", { class: "muted" }, `· ${describeLastMove(move)}`),
-    button("Undo…", { disabledReason: refusal(details, "undo"), icon: "history", onclick: () => openUndo(name) }),
+    button("Undo…", {
+      disabledReason: refusal(details, "undo"),
+      icon: "history",
+      onclick: () => openUndo(name),
+    }),
   );
 }
 

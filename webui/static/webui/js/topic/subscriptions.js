@@ -2,6 +2,7 @@
 
 import {
   api,
+  banner,
   button,
   byId,
   config,
@@ -14,10 +15,13 @@ import {
   poll,
   render,
   supports,
+  verbatim,
 } from "../kit/index.js";
 import {
   applicationsFirst,
+  describeInternal,
   isInternal,
+  isRecord,
   listColumns,
   subscriptionColumns,
   subscriptionUrl,
@@ -25,6 +29,8 @@ import {
 import { topic } from "./store.js";
 import { openCreateSubscription } from "./subscription_actions.js";
 import { mountSubscriptionDetail, showSubscription } from "./subscription_detail.js";
+
+const MAX_SUMMARIES = 1000;
 
 /** @type {Api.SubscriptionSummary[]} */
 let subscriptions = [];
@@ -56,7 +62,7 @@ const columns = {
 
 /** @param {Api.SubscriptionSummary} row */
 function backlogCell(row) {
-  const note = blockedBy && `+${format.compact(blockedBy.msgWaiting)} blocked`;
+  const note = blockedBy && !isRecord(row.name) && `+${format.compact(blockedBy.msgWaiting)} blocked`;
   const title = "These messages wait behind an open transaction.";
   return [subscriptionColumns.backlog.cell(row), note && h("p", { class: "muted small", title }, note)];
 }
@@ -86,10 +92,33 @@ const table = localTable(byId("subscriptions"), {
     }),
 });
 
+/** @param {string} name @param {Api.SubscriptionSummary} [selected] */
+function describeSelection(name, selected) {
+  if (!selected) {
+    const isComplete = subscriptions.length < MAX_SUMMARIES;
+    const text = isComplete
+      ? "This topic has no subscription named "
+      : "The list does not have the subscription ";
+    return banner({ tone: "warning", text: [text, verbatim(name), "."] });
+  }
+  return (
+    isRecord(name) &&
+    banner({
+      text: `This is the server's ${describeInternal(name)}. Nothing waits in it. The list of messages shows what became of each dead letter.`,
+      actions: button("View messages", { href: topic.url("messages") }),
+    })
+  );
+}
+
 function show() {
   table.update(subscriptions);
   byId("lag-hint").hidden = !subscriptions.some(({ lagMs, lagExact }) => lagMs > 0 && lagExact === false);
-  showSubscription(find(params.get("subscription")));
+
+  const name = params.get("subscription");
+  const selected = find(name);
+  showSubscription(selected);
+  byId("selection").classList.toggle("record", Boolean(selected && isRecord(name)));
+  render(byId("selection-note"), name && describeSelection(name, selected));
 }
 
 mountSubscriptionDetail();
