@@ -120,6 +120,8 @@ def describe_event(
     path = target.removeprefix(TOPIC_SCHEME)
     if action in CLUSTER_ACTIONS:
         title, may_cause = CLUSTER_ACTIONS[action]
+        if action == "grant.set" and _only_adds_actions(before, after):
+            may_cause = ()
         scope = path.rpartition("/permissions/")[0].strip("/") if action.startswith("grant.") else ""
         return Change(at_ms, "configuration", action, scope, None, f"{title}: {path}", shown_actor, may_cause)
 
@@ -136,6 +138,11 @@ def describe_event(
 
     resource = "/".join(parts[:3])
     return Change(at_ms, "configuration", action, resource, subscription, text, shown_actor, may_cause)
+
+
+def _only_adds_actions(before: Any, after: Any) -> bool:
+    """Such a grant stops no application."""
+    return set((before or {}).get("actions", ())) <= set((after or {}).get("actions", ()))
 
 
 def _list_changed_fields(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
