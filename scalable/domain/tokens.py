@@ -44,6 +44,8 @@ class TokenRecord:
     last_used_at_ms: int | None
     refused_since_ms: int | None
     last_refused_at_ms: int | None
+    is_cut_off: bool = False
+    """Whether the deactivation or deletion of the role's user has ended the token. Only lists set this."""
 
     @property
     def lifetime_seconds(self) -> int | None:

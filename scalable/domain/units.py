@@ -8,6 +8,8 @@ from decimal import Decimal
 from fractions import Fraction
 
 _QUANTITY = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,400})?) *([a-z%]*)")
+_THOUSANDS = re.compile(r"^[1-9][0-9]{0,2}(,[0-9]{3})+(?![0-9,])")
+_BITS = re.compile(r"[KMGT]i?b$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +30,13 @@ class Units:
 
     def parse(self, text: str) -> int | float:
         """Return the quantity in the smallest unit. Raises ValueError."""
-        match = _QUANTITY.fullmatch(text.strip().lower())
+        text = _THOUSANDS.sub(lambda number: number[0].replace(",", ""), text.strip())
+        if text.startswith("-"):
+            raise ValueError(f"it cannot be negative; write a value such as {self.example}")
+        if "B" in self.sizes and (bits := _BITS.search(text)):
+            raise ValueError(f"{bits[0]} means bits; divide by 8, and write bytes, such as MB")
+
+        match = _QUANTITY.fullmatch(text.lower())
         if match and match[2] in self.ambiguous:
             raise ValueError(self.ambiguous[match[2]])
 

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
@@ -248,6 +248,20 @@ def list_grants(*, search: str, limit: int, offset: int) -> tuple[list[GrantReco
     return records, rows.count()
 
 
+def list_tenant_admins(*, search: str, limit: int) -> list[GrantRecord]:
+    """Return the first admin roles whose name or tenant contains `search`, as grants on their tenants."""
+    rows = Tenant.objects.filter(Q(admin_roles__icontains=search) | Q(name__icontains=search))
+    admins = sorted(
+        (role, tenant)
+        for tenant, roles in rows.exclude(admin_roles=[]).values_list("name", "admin_roles")
+        for role in roles
+        if search.lower() in role.lower() or search.lower() in tenant.lower()
+    )
+    return [
+        GrantRecord(Scope(tenant), role, frozenset({Permission.ADMIN})) for role, tenant in admins[:limit]
+    ]
+
+
 def count_grants() -> int:
     return Grant.objects.count()
 
@@ -365,13 +379,20 @@ def count_tokens() -> int:
 def list_tokens(criteria: TokenFilter, *, limit: int, offset: int) -> tuple[list[TokenRecord], int]:
     """Return a page of the matching tokens, and their total."""
     has_expired = Q(expires_at__lte=ClockTimestamp())
+    is_revoked = Q(revoked_at__isnull=False) | Q(is_cut_off=True)
     statuses = {
         None: Q(),
-        "active": Q(revoked_at=None) & ~has_expired,
-        "expired": Q(revoked_at=None) & has_expired,
-        "revoked": Q(revoked_at__isnull=False),
+        "active": ~is_revoked & ~has_expired,
+        "expired": ~is_revoked & has_expired,
+        "revoked": is_revoked,
     }
-    rows = ServiceToken.objects.filter(statuses[criteria.status])
+
+    # A token that was issued while its user was deactivated has no revocation, but never works.
+    inactive = User.objects.filter(is_active=False).annotate(role=Concat(Value(user_role("")), "username"))
+    cutoffs = TokenCutoff.objects.filter(role=OuterRef("role"), changed_at__gte=OuterRef("created_at"))
+    is_cut_off = Exists(cutoffs) | Exists(inactive.filter(role=OuterRef("role")))
+
+    rows = ServiceToken.objects.annotate(is_cut_off=is_cut_off).filter(statuses[criteria.status])
     if text := criteria.search:
         rows = rows.filter(
             Q(role__icontains=text) | Q(token_id__icontains=text) | Q(created_by__icontains=text)
@@ -386,7 +407,8 @@ def list_tokens(criteria: TokenFilter, *, limit: int, offset: int) -> tuple[list
     rows = rows.order_by(orders[criteria.sort], "pk")
     if criteria.descending:
         rows = rows.reverse()
-    return [_token_record(row) for row in rows[offset : offset + limit]], rows.count()
+    page = rows[offset : offset + limit]
+    return [replace(_token_record(row), is_cut_off=row.is_cut_off) for row in page], rows.count()
 
 
 def list_latest_used_tokens(*, since: datetime) -> list[TokenRecord]:
@@ -607,8 +629,9 @@ def count_local_users() -> int:
 
 
 def list_users(*, search: str, limit: int, offset: int) -> tuple[list[UserRecord], int]:
-    """Return a page of the users whose name contains `search`, and their total."""
-    matches = Q(username__icontains=search) | Q(profile__display_name__icontains=search)
+    """Return a page of the users whose name or role contains `search`, and their total."""
+    name = search.lower().removeprefix(user_role(""))
+    matches = Q(username__icontains=name) | Q(profile__display_name__icontains=search)
     rows = User.objects.select_related("profile").filter(matches).order_by("username")
     return [_user_record(row) for row in rows[offset : offset + limit]], rows.count()
 

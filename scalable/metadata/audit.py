@@ -11,6 +11,7 @@ from django.db.models.functions import Replace
 from psycopg.types.json import Jsonb
 
 from scalable.db import prepared
+from scalable.domain.access import find_username
 from scalable.domain.names import TOPIC_SCHEME, NamespaceName, TopicName
 from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models import AuditEvent, Namespace, Topic
@@ -64,7 +65,7 @@ class AuditRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditFilter:
-    """Search criteria for audit events. Empty fields match everything, and `target` is a prefix."""
+    """Search criteria for audit events. Empty fields match everything. `target` is a prefix or a role."""
 
     actor: str = ""
     action: str = ""
@@ -122,15 +123,12 @@ def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRec
     """Return matching events, newest first."""
     rows = AuditEvent.objects.order_by("-id")
     exact_filters = {"actor": criteria.actor, "action": criteria.action, "outcome": criteria.outcome}
-    rows = rows.filter(**{name: value for name, value in exact_filters.items() if value})
+    for name, value in exact_filters.items():
+        if value.strip():
+            rows = rows.filter(**{f"{name}__in": _spellings(value)})
 
-    if criteria.target:
-        matches = Q()
-        for prefix in (criteria.target, TOPIC_SCHEME + criteria.target):
-            matches |= Q(target__startswith=prefix)
-            if prefix.endswith("/"):  # Select a resource and its children, but not its siblings.
-                matches |= Q(target=prefix[:-1])
-        rows = rows.filter(matches)
+    if criteria.target.strip():
+        rows = rows.filter(Q(*map(_match_target, _spellings(criteria.target)), _connector=Q.OR))
 
     if criteria.from_ms is not None:
         rows = rows.filter(at__gte=to_datetime(criteria.from_ms))
@@ -142,6 +140,37 @@ def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRec
         rows = rows.exclude(IS_READ)
 
     return [_to_record(row) for row in rows[offset : offset + limit]]
+
+
+def _spellings(text: str) -> set[str]:
+    """Spaces around a pasted text are a slip, unless they belong to an old name."""
+    return {text, text.strip()}
+
+
+def _match_target(text: str) -> Q:
+    matches = Q() if "/" in text else _match_role(text)
+    for prefix in (text, TOPIC_SCHEME + text):
+        matches |= Q(target__startswith=prefix)
+        if prefix.endswith("/"):  # Select a resource and its children, but not its siblings.
+            matches |= Q(target=prefix[:-1])
+    return matches
+
+
+def _match_role(role: str) -> Q:
+    """Select the events about a role's grants, tokens, mappings, tenants and user."""
+    is_grant = Q(target=f"permissions/{role}") | Q(target__endswith=f"/permissions/{role}")
+    matches = Q(is_grant, action__in=["grant.set", "grant.remove"])
+
+    naming_values: list[tuple[Json, list[str]]] = [
+        ({"role": role}, ["token.issue", "token.revoke", "mapping.set", "mapping.remove"]),
+        ({"adminRoles": [role]}, ["tenant.create", "tenant.update", "tenant.delete"]),
+    ]
+    for values, actions in naming_values:
+        matches |= Q(Q(before__contains=values) | Q(after__contains=values), action__in=actions)
+
+    if username := find_username(role):
+        matches |= Q(target=f"users/{username}")
+    return matches
 
 
 def list_changes(

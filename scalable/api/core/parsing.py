@@ -31,6 +31,8 @@ TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS, extra={"unit": "Unix millisec
 """A point in time. As a query parameter, a value in seconds is refused."""
 
 _UNKNOWN_FIELD = "Object contains unknown field"
+_SEARCH_PARAMETERS = frozenset({"search", "topicSearch"})
+"""Every list has its search under one of these names. Pasted names often have spaces around them."""
 _INTEGER = re.compile(r"-?[0-9]+")
 _LONE_SURROGATE = re.compile(rb"\\ud(?:[89ab]..(?!\\ud[c-f])|[c-f](?<!\\ud[89ab]..\\ud.))", re.IGNORECASE)
 _Query = TypeVar("_Query", bound="Query")
@@ -91,6 +93,8 @@ def read_query(parameters: QueryDict, shape: type[_Query]) -> _Query:
         if name not in list_names and len(occurrences) > 1:
             raise InvalidParameter(parameter=name, value=occurrences[:10], problem="it must not be repeated")
         values[name] = occurrences if name in list_names else occurrences[0]
+        if name in _SEARCH_PARAMETERS:
+            values[name] = values[name].strip()
 
     _reject_coercions(values, shape)
     try:

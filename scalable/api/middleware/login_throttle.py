@@ -7,6 +7,7 @@ from typing import Any
 
 from django.conf import settings
 from django.contrib.auth.signals import user_login_failed
+from django.db import Error
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.shortcuts import render, resolve_url
 
@@ -14,8 +15,10 @@ from scalable.api.core.logins import get_counter
 from scalable.api.core.throttling import address_key
 from scalable.domain.errors import TooManyRequests, Unauthenticated
 from scalable.services import audit
+from scalable.services.access import users
 
 MAX_USERNAME_LENGTH = 255
+UNKNOWN_USER = "(unknown)"
 
 
 class LoginThrottleMiddleware:
@@ -71,8 +74,13 @@ def _on_login_failed(*, credentials: Mapping[str, Any], **_: Any) -> None:
 
 
 def _record_denied(username: str, outcome: str) -> None:
-    printable = "".join(filter(str.isprintable, username))
-    audit.record_denied(action="login", target=f"users/{printable}", outcome=outcome)
+    """Record the typed name only if it is a user's, because anything else may be a password."""
+    name = _normalize("".join(filter(str.isprintable, username)))
+    try:
+        is_user = users.exists(username=name)
+    except Error:
+        is_user = False
+    audit.record_denied(action="login", target=f"users/{name if is_user else UNKNOWN_USER}", outcome=outcome)
 
 
 def _user_key(username: str, address: str) -> str:

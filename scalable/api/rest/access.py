@@ -33,6 +33,7 @@ from scalable.domain.errors import (
     TenantProtected,
     TokenNotFound,
     UserExists,
+    UserInactive,
     UserNotFound,
     UserProtected,
     WeakPassword,
@@ -277,8 +278,10 @@ class SearchGrantsQuery(PageQuery):
 def search_grants(query: SearchGrantsQuery) -> rest.GrantPage:
     """Search the grants in all tenants."""
     records, total = grants.search_grants(search=query.search, limit=query.fetch_limit, offset=query.offset)
+    tenant_admins = grants.search_tenant_admins(search=query.search, limit=query.limit)
     return {
         "grants": query.page(records, serialize_grant),
+        "tenantAdmins": query.page(tenant_admins, serialize_grant),
         "nextOffset": query.next_offset(records),
         "total": total,
     }
@@ -305,7 +308,7 @@ class CreateTokenBody(Body):
 @api.post(
     "admin/v2/tokens",
     Permission.SUPERUSER,
-    errors=[AccessQuotaExceeded],
+    errors=[AccessQuotaExceeded, UserInactive],
     audit="token.issue",
     replayable=False,
 )
@@ -369,6 +372,7 @@ def serialize_token(record: TokenRecord) -> rest.TokenInfo:
         "expiresSoon": record.is_expiring(round(time.time() * 1000)),
         "lastUsedAtMs": record.last_used_at_ms,
         "lastRefusedAtMs": record.last_refused_at_ms,
+        "endedWithUser": record.is_cut_off,
     }
 
 
@@ -396,11 +400,18 @@ def revoke_token(token_id: str, query: RevokeQuery, subject: Subject) -> None:
     )
 
 
+@api.get("admin/v2/tokens/<str:token_id>/endingTokens", Permission.SUPERUSER, errors=[TokenNotFound])
+def preview_token_revocation(token_id: str, query: PageQuery, subject: Subject) -> rest.TokenPage:
+    """List the valid tokens that would be revoked with this one, most recently used first."""
+    records = tokens.list_issued(token_id=token_id, caller_token_id=subject.token_id)
+    return serialize_token_page(query, records[query.offset :], len(records))
+
+
 # Console users
 
 
 class ListUsersQuery(PageQuery):
-    """`search` matches part of the username or the display name, ignoring case."""
+    """`search` matches part of the username, the role or the display name, ignoring case."""
 
     search: FilterText = ""
 

@@ -16,6 +16,7 @@ api = Router("Access", needs_topics=False)
 class AuditQuery(PageQuery):
     """Audit log filters. `target` matches by prefix, with or without `topic://`.
 
+    If `target` is a role, it also matches the events about that role's grants, tokens, mappings and user.
     `withReads=false` leaves out the `topic.read` events.
     """
 

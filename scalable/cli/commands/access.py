@@ -359,7 +359,9 @@ def _row(token: rest.TokenInfo) -> dict[str, Any]:
         "created": format_timestamp(token["createdAtMs"]),
         "last used": format_timestamp(token["lastUsedAtMs"]),
         "expires": format_timestamp(token["expiresAtMs"]),
-        "revoked": format_timestamp(token["revokedAtMs"]),
+        "revoked": "with its user"
+        if token.get("endedWithUser") and not token["revokedAtMs"]
+        else format_timestamp(token["revokedAtMs"]),
     }
 
 
@@ -412,11 +414,23 @@ def _find_lifetime_seconds(admin: Admin, token_id: str) -> int:
 @click.argument("token_id")
 @click.option("--role", help="Role of an externally issued token. TOKEN_ID is then its jti claim.")
 @keep_issued_option
+@dry_run_option
 @with_admin
 def revoke_token(
-    invocation: Invocation, admin: Admin, token_id: str, role: str | None, keep_issued: bool
+    invocation: Invocation, admin: Admin, token_id: str, role: str | None, keep_issued: bool, dry_run: bool
 ) -> None:
-    """Revoke a token and those issued with it, and end their work."""
+    """Revoke a token and those issued with it, and end their work. First names the issued ones."""
+    if keep_issued and dry_run:
+        raise click.UsageError("With --keep-issued, no other token is revoked. Leave out --dry-run.")
+
+    if not keep_issued:
+        try:
+            preview = partial(admin.preview_token_revocation, token_id)
+            _announce_ending(invocation, preview, ask=False, dry_run=dry_run)
+        except ScalableError:
+            if dry_run:  # Otherwise, a failed preview must not keep a leaked token alive.
+                raise
+
     admin.revoke_token(token_id, role=role, keep_issued=keep_issued)
     invocation.output.done(f"Revoked {token_id}", id=token_id)
 

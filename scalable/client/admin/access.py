@@ -172,6 +172,19 @@ class AccessAdmin(RestClient):
             self._json("GET", TOKEN_ROOT, params={**params, "limit": limit, "offset": offset}), "tokens"
         )
 
+    def preview_token_revocation(
+        self, token_id: str, *, limit: int = 100, offset: int = 0
+    ) -> list[rest.TokenInfo]:
+        """Return the valid tokens that would be revoked with this one, most recently used first.
+
+        Args:
+            token_id: The `id` of the token.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        path = f"{TOKEN_ROOT}/{join_path(token_id)}/endingTokens"
+        return page_items(self._json("GET", path, params={"limit": limit, "offset": offset}), "tokens")
+
     def revoke_token(self, token_id: str, *, role: str | None = None, keep_issued: bool = False) -> None:
         """Revoke a token permanently, close its connections, and end its transactions and jobs.
 

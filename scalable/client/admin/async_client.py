@@ -249,6 +249,7 @@ class AsyncAdmin:
     list_grant_uses = _to_async(Admin.list_grant_uses)
     mint_token = _to_async(Admin.mint_token)
     list_tokens = _to_async(Admin.list_tokens)
+    preview_token_revocation = _to_async(Admin.preview_token_revocation)
     revoke_token = _to_async(Admin.revoke_token)
     search_grants = _to_async(Admin.search_grants)
     list_users = _to_async(Admin.list_users)

@@ -67,7 +67,10 @@ class Quantity(ValueType):
         if value == int(value):
             return int(value)
         if self.is_whole:
-            raise ValueError(f"it must be a multiple of {self.describe(1)}")
+            step = self.describe(1)
+            raise ValueError(
+                "it must be a whole number" if step == "1" else f"it must be a multiple of {step}"
+            )
         return value
 
     def describe(self, value: float) -> str:

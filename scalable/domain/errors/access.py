@@ -80,6 +80,13 @@ class UserExists(Conflict):
     username: str
 
 
+class UserInactive(Conflict):
+    code = "user_inactive"
+    message_template = "User {username} is deactivated, so a token for this user would never work."
+    hint_template = "Activate the user first, or choose another role."
+    username: str
+
+
 class UserProtected(Conflict):
     code = "user_protected"
     message_template = "User {username} cannot delete, deactivate or demote their own account."

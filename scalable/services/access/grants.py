@@ -66,6 +66,11 @@ def search_grants(*, search: str, limit: int, offset: int = 0) -> tuple[list[acc
     return access.list_grants(search=search, limit=limit, offset=offset)
 
 
+def search_tenant_admins(*, search: str, limit: int) -> list[access.GrantRecord]:
+    """Return the first admin roles of tenants whose role or tenant contains `search`."""
+    return access.list_tenant_admins(search=search, limit=limit)
+
+
 def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collection[str]) -> None:
     """Raise Forbidden if the subject lacks `replicate` and would add it to a role's grant.
 

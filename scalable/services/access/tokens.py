@@ -10,7 +10,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.access import Subject, find_username, reject_workers_role, validate_role
-from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthenticated
+from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthenticated, UserInactive
 from scalable.domain.identity import ExternalName
 from scalable.domain.names import validate_part
 from scalable.domain.tokens import IN_USE_MS, MAX_TOKEN_ID_LENGTH, TokenFilter, TokenRecord
@@ -46,7 +46,7 @@ def issue_token(
     It is revoked together with the token or the user of `issuer`, or a mapping that made it a superuser.
     `enforce_quota=False` is for the tokens that the server needs to start.
 
-    Raises InvalidName, Unauthenticated or AccessQuotaExceeded.
+    Raises InvalidName, Unauthenticated, UserInactive or AccessQuotaExceeded.
     """
     reject_workers_role(validate_role(role))
     token_id = str(uuid.uuid4())
@@ -55,6 +55,7 @@ def issue_token(
     with transaction.atomic():
         issuer_mappings = [] if issuer is None else _lock_superuser_mappings(issuer)
         issuer_name = "" if issuer is None else _lock_issuer(issuer)
+        _reject_inactive_user(role)
         if enforce_quota:
             _enforce_quota()
 
@@ -70,6 +71,13 @@ def issue_token(
         audit.record("token.issue", f"tokens/{token_id}", actor=actor, after=after)
 
     return _sign(token_id, role, expires_at_seconds)
+
+
+def _reject_inactive_user(role: str) -> None:
+    username = find_username(role)
+    user = access.find_user(username) if username else None
+    if user and not user.active:
+        raise UserInactive(username=user.username)
 
 
 def reuse_token(*, role: str, actor: str) -> IssuedToken:
@@ -181,6 +189,13 @@ def revoke_token(
         else:
             revoke_locked(issued, actor=actor)
         return _revoke(token_id, actor)
+
+
+def list_issued(*, token_id: str, caller_token_id: str = "") -> list[TokenRecord]:
+    """Return the valid tokens that `revoke_token` would revoke together with this one."""
+    if len(token_id) > MAX_TOKEN_ID_LENGTH or not token_id.isprintable():
+        raise TokenNotFound(token_id=token_id[:MAX_TOKEN_ID_LENGTH])
+    return preview(lambda: lock_issued(issuers=[token_id], except_id=caller_token_id))
 
 
 def lock_issued(*, issuers: Collection[str], except_id: str = "") -> list[TokenRecord]:

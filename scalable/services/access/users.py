@@ -190,6 +190,10 @@ def delete_user(*, username: str, actor: str) -> None:
         audit.record("user.delete", f"users/{username}", actor=actor, before=_flags(user))
 
 
+def exists(*, username: str) -> bool:
+    return bool(access.select_usernames([username]))
+
+
 def list_users(*, search: str = "", limit: int, offset: int = 0) -> tuple[list[UserRecord], int]:
     """Return a page of the users whose name contains `search`, ordered by name, and their total."""
     return access.list_users(search=search, limit=limit, offset=offset)

@@ -1,6 +1,6 @@
 """Tenants, namespaces, users, grants, tokens and audit events."""
 
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 from scalable.wire.described import PolicyOverrideJson
 from scalable.wire.rest.common import Page
@@ -18,9 +18,13 @@ class RoleGrant(TypedDict):
 
 
 class GrantPage(Page):
-    """A page of grants, ordered by role and scope."""
+    """A page of grants, ordered by role and scope.
+
+    `tenantAdmins` has the first `limit` matching admin roles of tenants, which need no grant.
+    """
 
     grants: list[RoleGrant]
+    tenantAdmins: NotRequired[list[RoleGrant]]
     total: int
 
 
@@ -42,6 +46,7 @@ class TokenInfo(TypedDict):
     `ttlSeconds` is the whole lifetime. `expiresSoon` is true in its last tenth, for at most 14 days.
     `lastUsedAtMs` is accurate to about a minute, and null if no use has been recorded. An open connection
     counts as use. `lastRefusedAtMs` is when the token was last presented after its expiry.
+    `endedWithUser` is true if the token cannot work because its user was deactivated or deleted.
     """
 
     id: str
@@ -56,6 +61,7 @@ class TokenInfo(TypedDict):
     expiresSoon: bool
     lastUsedAtMs: int | None
     lastRefusedAtMs: int | None
+    endedWithUser: NotRequired[bool]
 
 
 class TokenPage(Page):

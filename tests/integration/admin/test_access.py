@@ -238,9 +238,10 @@ def test_denied_changes_are_audited(ada: Client, settings: Settings) -> None:
 
 def test_failed_login_is_audited_without_password(db: None) -> None:
     User.objects.create_user("bob", password="right")
-    for name, password in (("bob", "wrong"), ("nobody\x01", "guess"), ("bob", "right")):
+    for name, password in (("bob", "wrong"), ("my password\x01", "guess"), ("bob", "right")):
         Client().post("/login", {"username": name, "password": password})
     assert denied_events() == [
-        ("anonymous", "login", f"users/{name}", "unauthenticated") for name in ("bob", "nobody")
+        ("anonymous", "login", f"users/{name}", "unauthenticated") for name in ("bob", "(unknown)")
     ]
     assert "wrong" not in str(list(AuditEvent.objects.values()))
+    assert "my password" not in str(list(AuditEvent.objects.values()))

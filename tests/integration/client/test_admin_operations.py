@@ -323,6 +323,7 @@ CALLS: dict[str, Call] = {
     "deleteUser": lambda admin: admin.delete_user("u"),
     "listTokens": lambda admin: admin.list_tokens(),
     "mintToken": lambda admin: admin.mint_token("r"),
+    "previewTokenRevocation": lambda admin: admin.preview_token_revocation(NODE),
     "revokeToken": lambda admin: admin.revoke_token(NODE),
     "listAuditEvents": lambda admin: admin.list_audit_events(actor="a"),
     "listNodes": lambda admin: admin.list_nodes(),

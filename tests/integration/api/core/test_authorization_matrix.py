@@ -202,6 +202,7 @@ EXPECTED_PERMISSIONS = {
     "enableReplication": Permission.REPLICATE,
     "enableNamespaceReplication": Permission.REPLICATE,
     "updateUser": Permission.SUPERUSER,
+    "previewTokenRevocation": Permission.SUPERUSER,
     "previewUserChange": Permission.SUPERUSER,
     "deleteUser": Permission.SUPERUSER,
     "listRoleMappings": Permission.SUPERUSER,

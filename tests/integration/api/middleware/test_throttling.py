@@ -186,7 +186,7 @@ def test_only_first_throttled_login_is_audited(ada: User) -> None:
     assert throttled_logins() == [("anonymous", "login", "users/ada")]
     for number in range(6):
         log_in(f"name-{number}", "wrong")
-    assert [target for *_, target in throttled_logins()] == ["users/ada", "users/name-2"]
+    assert [target for *_, target in throttled_logins()] == ["users/ada", "users/(unknown)"]
     for _ in range(6):
         log_in("another", "wrong")
     log_in("ada", PASSWORD, "10.0.0.2")

@@ -12,6 +12,7 @@ import {
   pill,
   poll,
   render,
+  verbatim,
 } from "../kit/index.js";
 import { reviewDialog } from "./change_list.js";
 import { findGrantEffects } from "./dependents.js";
@@ -153,6 +154,13 @@ function openRevoke({ role, scope, actions }) {
   });
 }
 
+/** @param {string} tenant @param {?string[]} adminRoles */
+function describeAdmins(tenant, adminRoles) {
+  if (adminRoles?.length === 0) return "Superusers need no grant.";
+  const names = adminRoles ? [": ", verbatim(adminRoles.join(", "))] : null;
+  return ["Superusers need no grant, and neither do the admin roles of ", verbatim(tenant), names, "."];
+}
+
 /**
  * Fill the card in admin/permissions.html with the grants on a scope. A topic also shows inherited grants.
  */
@@ -161,6 +169,9 @@ export function showPermissions(scope) {
   if (!can("admin", scope))
     return render(element, h("p", { class: "muted" }, `Requires the admin permission on ${scope}.`));
   const isTopic = scopeLevel(scope) === "topic";
+  const [tenant] = scope.split("/");
+  const admins = h("p", { class: "muted small" });
+  element.after(admins);
   const table = localTable(element, {
     label: "Permissions",
     prefix: "grants-",
@@ -184,8 +195,14 @@ export function showPermissions(scope) {
       }),
   });
 
+  /** Only a tenant's administrators may list its admin roles. */
+  async function loadAdminRoles() {
+    return can("admin", tenant) ? (await api.get(api.path("tenants", tenant))).adminRoles : null;
+  }
+
   async function load() {
-    const all = await api.get(scopePath(scope, "permissions"));
+    const [all, adminRoles] = await Promise.all([api.get(scopePath(scope, "permissions")), loadAdminRoles()]);
+    render(admins, describeAdmins(tenant, adminRoles));
     const direct = isTopic ? await readDirectGrants(scope) : new Map(Object.entries(all));
     return Object.entries(all).map(([role, effective]) => ({
       role,

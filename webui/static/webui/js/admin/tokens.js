@@ -48,9 +48,10 @@ export function showTokens(element) {
           ),
       },
       { label: "Status", cell: statusPill },
-      { label: "Last use", sort: "lastUsed", cell: lastUse },
+      { label: "Last use", phoneLabel: true, sort: "lastUsed", cell: lastUse },
       {
         label: "Expires",
+        phoneLabel: true,
         sort: "expires",
         cell: (token) => (token.expiresAtMs ? timestamp(token.expiresAtMs) : "Never"),
       },
@@ -96,7 +97,7 @@ function lastUse({ lastUsedAtMs, lastRefusedAtMs }) {
 }
 
 /**
- * Name the tokens that a change of a user or a role mapping would revoke.
+ * Name the tokens that would end with a user, a role mapping or another token.
  * @param {(page: {limit: number}) => Promise<Api.TokenPage>} load
  */
 export async function previewEndingTokens(load) {
@@ -150,6 +151,7 @@ function origin({ createdBy, issuer, issuerMappings = [] }) {
 /** @param {Api.TokenInfo} token */
 function statusPill(token) {
   if (token.revokedAtMs) return pill("Revoked", "danger");
+  if (token.endedWithUser) return pill("Ended with its user", "danger");
   if (hasExpired(token)) return pill("Expired");
   return token.expiresSoon ? pill("Expires soon", "warning") : pill("Active", "success");
 }
@@ -164,7 +166,7 @@ export function openCreateToken(replaced) {
       ? "The old token is not revoked. Give the new one to every process of the application, and then revoke the old one."
       : "A token has the permissions that are granted to its role.",
     fields: [
-      { ...ROLE_FIELD, value: replaced?.role, question: questionHeldRole },
+      { ...ROLE_FIELD, value: replaced?.role, question: questionHeldRole, errorCodes: ["user_inactive"] },
       {
         name: "ttlSeconds",
         label: "Lifetime",
@@ -223,6 +225,10 @@ function openRevoke({ id, role }) {
       role === "system" && " If the load reporter uses this token, the autoscaler stops receiving load data.",
     ],
     fields: [KEEP_ISSUED_FIELD],
+    preview: async ({ keepIssued }) =>
+      keepIssued
+        ? null
+        : previewEndingTokens((page) => api.get(api.path("tokens", id, "endingTokens"), page)),
     request: (query) => ({ method: "DELETE", path: api.path("tokens", id), query }),
     cli: ({ keepIssued }) => ["tokens", "revoke", id, ...(keepIssued ? ["--keep-issued"] : [])],
     successMessage: "Revoked the token.",

@@ -155,10 +155,10 @@ export function openAddUser() {
 }
 
 /** @param {Api.User} user */
-function openSetPassword({ username }) {
+function openSetPassword({ username, role }) {
   actionDialog({
     title: "Set password",
-    description: `This logs ${username} out of all sessions.`,
+    description: `This logs ${username} out of all sessions. The tokens of ${role} keep working. If they may have leaked, revoke them under Tokens.`,
     fields: [PASSWORD_FIELD],
     ...withHiddenPassword((body) => userRequest("POST", username, body)),
     cli: () => ["users", "set-password", username],

@@ -12,6 +12,7 @@ import {
   h,
   openDialog,
   params,
+  parseName,
 } from "../kit/index.js";
 import { INSTALLATION, parseScope, resolveScope, scopePath, suggestScopes } from "./scopes.js";
 import { DURATION } from "./units.js";
@@ -115,6 +116,7 @@ export function openWebhook(webhook) {
         value: webhook?.name,
         readonly: Boolean(webhook),
         placeholder: "on-call",
+        parse: parseName,
         errorCodes: ["invalid_name", "webhook_conflict"],
       },
       {

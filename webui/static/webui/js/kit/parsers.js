@@ -48,3 +48,15 @@ export function parsePairs(text) {
   }
   return Object.fromEntries(pairs);
 }
+
+/**
+ * Read a filter such as "team = sales, env=prod" as a list of `key=value`. Return null if it is not one.
+ * A comma stays in a value that has an equals sign of its own, as in "owner=cn=ada,dc=acme".
+ * @param {string} text @returns {?string[]}
+ */
+export function parsePropertyFilter(text) {
+  const parts = text.replace(/,\s*$/, "").split(/,(?=[^,=]+=)/);
+  const conditions = parts.some((part) => /=.*=/.test(part)) ? [text] : parts.filter((part) => part.trim());
+  const pairs = conditions.map((part) => part.match(/^\s*([^=\s][^=]*?)\s*=\s*(\S.*?)\s*$/));
+  return pairs.includes(null) ? null : pairs.map((pair) => `${pair?.[1]}=${pair?.[2]}`);
+}

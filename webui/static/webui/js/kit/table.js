@@ -14,6 +14,7 @@
  * @property {number} [priority] 2 hides the column on small laptops and phones, and 1 only on phones.
  * @property {boolean} [pinned] Keeps the last column in view while the others scroll. One that is labelled
  *   "Actions" is pinned by default.
+ * @property {boolean} [phoneLabel] Repeats the label in the cell where a stacked table hides its headings.
  * @property {(row: Row) => string} [phoneNote] Text below the cell on phones, in place of hidden columns.
  */
 
@@ -268,6 +269,7 @@ function createTable(
       {
         class: joinClasses([...columnClasses(column), !numeric && fullText && "truncate"]),
         title: fullText?.(row),
+        "data-label": column.phoneLabel ? column.label : null,
         "data-note": phoneNote?.(row) || null,
       },
       index === 0 && selection

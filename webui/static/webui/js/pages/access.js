@@ -7,6 +7,7 @@ import { openCreateToken, showTokens } from "../admin/tokens.js";
 import { openAddUser, showUsers } from "../admin/users.js";
 import {
   api,
+  banner,
   bindFilters,
   button,
   byId,
@@ -19,6 +20,7 @@ import {
   render,
 } from "../kit/index.js";
 
+const MAX_NAMED_ADMINS = 10;
 const TABS = [
   {
     slug: "users",
@@ -54,7 +56,23 @@ const TABS = [
   },
 ];
 
+/** @param {Api.RoleGrant[]} admins */
+function tenantAdminsNotice(admins) {
+  const named = admins
+    .slice(0, MAX_NAMED_ADMINS)
+    .map(({ role, scope }, index) => [
+      index > 0 && ", ",
+      h("b", { translate: "no" }, role),
+      " of ",
+      h("a", { href: scopeUrl(scope), translate: "no" }, scope),
+    ]);
+  const text = [named, admins.length > MAX_NAMED_ADMINS && " and more"];
+  return admins.length > 0 && banner({ title: "Admin roles of tenants, which need no grant", text });
+}
+
 function showGrants(element) {
+  const notice = h("div", { class: "notice" });
+  element.before(notice);
   remoteTable(element, {
     label: "Grants",
     key: ({ role, scope }) => `${role}/${scope}`,
@@ -71,6 +89,7 @@ function showGrants(element) {
       const page = await api.get("grants", { search: params.get("search"), ...query });
       return { ...page, rows: page.grants };
     },
+    onShow: ({ tenantAdmins = [] }) => render(notice, tenantAdminsNotice(tenantAdmins)),
     empty: () =>
       emptyState({
         icon: "key-round",

@@ -42,12 +42,18 @@ const filterColumn = (label, name, content = (event) => event[name]) => ({
     ),
 });
 
+/** A token's target has only its id. @param {Api.AuditEvent} event */
+function targetLabel({ target, before, after }) {
+  const role = target.startsWith("tokens/") && (after ?? before)?.role;
+  return [target, role && h("span", { class: "muted" }, ` of ${role}`)];
+}
+
 /** @type {import("../kit/table.js").Column<Api.AuditEvent>[]} */
 const columns = [
   { label: "Time", cell: (event) => h("span", { class: "muted nowrap" }, format.dateTime(event.atMs)) },
   filterColumn("Actor", "actor", actorLabel),
   filterColumn("Action", "action", (event) => h("b", {}, event.action)),
-  filterColumn("Target", "target"),
+  filterColumn("Target", "target", targetLabel),
   filterColumn("Outcome", "outcome", outcomePill),
   {
     label: "Change",
@@ -123,6 +129,6 @@ remoteTable(byId("events"), {
     emptyState({
       icon: "search",
       title: "No matching events",
-      text: "Actor, action and outcome must match exactly. The target matches by prefix.",
+      text: "Actor, action and outcome must match exactly. The target is a role or the start of a name. A user's role is user:NAME.",
     }),
 });

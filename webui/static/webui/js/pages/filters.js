@@ -1,10 +1,15 @@
 /** What the lists of topics, applications and subscriptions do with their filters. */
 
-import { button, config, emptyState, params } from "../kit/index.js";
+import { button, config, emptyState, params, parsePropertyFilter } from "../kit/index.js";
 
-/** Return the filters' values as query parameters. Pasted names often have spaces around them. */
+const readProperties = () => parsePropertyFilter(params.get("property", ""));
+
+/** A list shows no rows then, so that nobody takes them for matches. `noMatches` gives the reason. */
+export const hasInvalidFilter = () => readProperties() === null;
+
+/** Return the filters' values as query parameters. */
 export const readFilters = (names) =>
-  Object.fromEntries(names.map((name) => [name, params.get(name)?.trim()]));
+  Object.fromEntries(names.map((name) => [name, name === "property" ? readProperties() : params.get(name)]));
 
 /** A button that shows the same page for all namespaces, unless that is the scope already. */
 export function widenScopeButton() {
@@ -17,6 +22,14 @@ export function widenScopeButton() {
 export function noMatches(plural, names) {
   if (!names.some((name) => params.get(name))) return null;
   const onclick = () => params.set(Object.fromEntries(names.map((name) => [name, null])));
+  if (names.includes("property") && hasInvalidFilter()) {
+    return emptyState({
+      icon: "search",
+      title: "Write the property as key=value",
+      text: "For example team=sales, or several with commas between them.",
+      actions: button("Clear filters", { onclick }),
+    });
+  }
   return emptyState({
     icon: "search",
     title: `No ${plural} match these filters`,

@@ -20,7 +20,7 @@ import {
   subscriptionKey,
 } from "../stats/subscriptions.js";
 import { subscriptionActions } from "./bulk_actions.js";
-import { noMatches, readFilters } from "./filters.js";
+import { hasInvalidFilter, noMatches, readFilters } from "./filters.js";
 
 const filters = bindFilters(byId("filters"));
 
@@ -37,6 +37,8 @@ function nameCell(row) {
 }
 
 async function load(query) {
+  if (hasInvalidFilter()) return { rows: [] };
+
   const criteria = { namespace: config.namespace, ...readFilters(filters) };
   const page = await api.get("scalable-subscriptions", { ...criteria, ...query });
   return { ...page, rows: page.subscriptions };

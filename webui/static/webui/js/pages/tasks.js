@@ -191,7 +191,7 @@ const table = localTable(byId("tasks"), {
     },
     { label: "Status", cell: status },
     { label: "Every", priority: 2, sort: "intervalSeconds", numeric: true, cell: interval },
-    { label: "Last run", sort: "lastRunAtMs", cell: (task) => timestamp(task.lastRunAtMs) },
+    { label: "Last run", phoneLabel: true, sort: "lastRunAtMs", cell: (task) => timestamp(task.lastRunAtMs) },
     {
       label: "Duration",
       priority: 2,
@@ -205,7 +205,7 @@ const table = localTable(byId("tasks"), {
       sort: "nextRunAtMs",
       cell: (task) => h("span", { class: "nowrap" }, nextRun(task)),
     },
-    { label: "Failures", sort: "failures", numeric: true, cell: failures },
+    { label: "Failures", phoneLabel: true, sort: "failures", numeric: true, cell: failures },
     {
       label: "Actions",
       cell: (task) =>

@@ -146,6 +146,19 @@ function showAdminRoles(tenant) {
   });
 }
 
+/** A link can name a tenant that has been deleted. */
+async function showIfFound(tenant) {
+  const error = await api.get(api.path("namespaces", tenant), { limit: 1 }).then(
+    () => null,
+    (failure) => failure,
+  );
+  if (error?.code !== "tenant_not_found") return showTenant(tenant);
+
+  const text = "Choose a tenant from the list.";
+  const notFound = emptyState({ icon: "search", title: ["There is no tenant ", verbatim(tenant)], text });
+  byId("tenant").replaceWith(h("section", { class: "card" }, notFound));
+}
+
 function showTenant(tenant) {
   const disabledReason = tenant === "system" && "The server manages the system tenant.";
   byId("tenant").hidden = false;
@@ -183,7 +196,7 @@ render(
     onclick: openCreateTenant,
   }),
 );
-if (selected) showTenant(selected);
+if (selected) showIfFound(selected);
 remoteTable(byId("tenants"), {
   label: "Tenants",
   columns: [{ label: "Tenant", cell: tenantLink }],

@@ -29,14 +29,14 @@ import { backlogLabel, knownStats } from "../stats/figures.js";
 import { lagLabel, qualifierCsvFields } from "../stats/subscriptions.js";
 import { topicActions } from "./bulk_actions.js";
 import { createTopicButton, openCreateTopic } from "./create_topic.js";
-import { noMatches, readFilters } from "./filters.js";
+import { hasInvalidFilter, noMatches, readFilters } from "./filters.js";
 
 const isClassic = params.get("kind") === "classic";
 if (isClassic) {
   for (const control of byId("filters").querySelectorAll("[name=property], [name=status]")) control.remove();
 }
 const filters = bindFilters(byId("filters"));
-const search = () => readFilters(["search"]).search;
+const search = () => params.get("search")?.trim();
 let classicCount = 0;
 
 /** @param {Api.TopicSummary} topic */
@@ -130,6 +130,8 @@ const csvFields = {
 };
 
 async function load(query) {
+  if (hasInvalidFilter()) return { rows: [] };
+
   const criteria = { namespace: config.namespace, ...readFilters(filters) };
   const page = await api.get("scalable-topics", { ...criteria, ...query });
   return { ...page, rows: page.topics.map((topic) => ({ ...topic, stats: knownStats(topic.stats) })) };

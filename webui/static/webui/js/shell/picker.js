@@ -8,8 +8,20 @@ import { api, debounce, h, icon, openDialog, render, uniqueId } from "../kit/ind
 const MAX_SHORTCUTS = 5;
 
 /**
- * `shortcuts` are filtered in the browser.
- * The results of `search` follow them, so that a late response does not move the selection.
+ * Put first what the text names in full, and then what it names in another case.
+ * @param {Result[]} results @param {string} text
+ */
+export function rankResults(results, text) {
+  const isNamed = (/** @type {Result} */ { label, note }, fold = (/** @type {string} */ name) => name) =>
+    [label, `${note}/${label}`].map(fold).includes(fold(text)) ||
+    fold(text).endsWith(fold(`${label} of ${note}`));
+  const rank = (result) => Number(isNamed(result)) + Number(isNamed(result, (name) => name.toLowerCase()));
+  return results.toSorted((a, b) => rank(b) - rank(a));
+}
+
+/**
+ * `shortcuts` are filtered in the browser. Enter waits for `search`, which may find an exact name,
+ * unless the user has chosen a result with the arrow keys.
  * @param {{title: string, placeholder: string, shortcuts: Result[],
  *   search: (text: string) => Promise<{results: Result[], hasMore: boolean, emptyText?: string}>}} options
  */
@@ -30,6 +42,8 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
   let selected = 0;
   let latestEdit = 0;
   let opensFirstResult = false;
+  let isSearching = false;
+  let hasMoved = false;
 
   /** @param {Result} result */
   function choose({ href, open }) {
@@ -67,11 +81,11 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
 
   function oninput() {
     const text = input.value.trim();
-    results = shortcuts
-      .filter(({ label }) => label.toLowerCase().includes(text.toLowerCase()))
-      .slice(0, MAX_SHORTCUTS);
+    const matches = shortcuts.filter(({ label }) => label.toLowerCase().includes(text.toLowerCase()));
+    results = rankResults(matches, text).slice(0, MAX_SHORTCUTS);
     selected = 0;
-    opensFirstResult = false;
+    opensFirstResult = hasMoved = false;
+    isSearching = true;
     status.textContent = "Searching…";
     show();
     scheduleSearch(text, ++latestEdit);
@@ -81,8 +95,9 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
     try {
       const found = await search(text);
       if (edit !== latestEdit) return;
-      results.push(...found.results);
-      if (opensFirstResult && input.isConnected && results.length > 0) choose(results[0]);
+      const chosen = results[selected];
+      results = rankResults([...results, ...found.results], text);
+      selected = hasMoved ? results.indexOf(chosen) : 0;
       if (found.hasMore) status.textContent = "There are more results. Keep typing to narrow them down.";
       else
         status.textContent = results.length
@@ -91,19 +106,25 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
       show();
     } catch (error) {
       if (!(error instanceof api.ApiError)) throw error;
-      if (edit === latestEdit) status.textContent = error.message;
+      if (edit !== latestEdit) return;
+      status.textContent = error.message;
     }
+
+    isSearching = false;
+    if (opensFirstResult && input.isConnected && results.length > 0) choose(results[0]);
   }
 
   function onkeydown(event) {
     if (event.isComposing) return;
-    // After a paste, Enter is faster than the search.
-    if (event.key === "Enter" && results.length === 0) opensFirstResult = true;
-    if (results.length === 0) return;
-    if (event.key === "Enter") choose(results[selected]);
+    if (event.key === "Enter") {
+      opensFirstResult = isSearching && !hasMoved && (input.value.trim() !== "" || results.length === 0);
+      if (!opensFirstResult && results.length > 0) choose(results[selected]);
+    }
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
-    if (!step) return;
+    if (!step || results.length === 0) return;
     event.preventDefault();
+    hasMoved = true;
+    opensFirstResult = false;
     selected = (selected + step + results.length) % results.length;
     show();
   }

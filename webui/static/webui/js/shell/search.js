@@ -70,9 +70,9 @@ async function findRoles(search) {
     api.get("users", query),
   ]);
 
-  const [{ grants }, { tokens }, { users }] = pages;
+  const [{ grants, tenantAdmins = [] }, { tokens }, { users }] = pages;
   const places = [
-    ...grants.map(({ role }) => ({ role, tab: "grants", text: role })),
+    ...[...grants, ...tenantAdmins].map(({ role }) => ({ role, tab: "grants", text: role })),
     ...tokens.map(({ role }) => ({ role, tab: "tokens", text: role })),
     ...users.map(({ role, username }) => ({ role, tab: "users", text: username })),
   ].filter(({ role }) => role.toLowerCase().includes(search.toLowerCase()));
@@ -157,11 +157,8 @@ export async function searchResources(search) {
     })),
   ];
 
-  // Enter opens the first result, which should be what the text names in full.
-  const isExact = ({ label, note = "" }) =>
-    search === label || search === `${note}/${label}` || search.endsWith(`${label} of ${note}`);
   const hasMore = namespaces.hasMore || roles.hasMore || pages.some((page) => page.nextOffset !== null);
-  return { results: exactFirst(results, isExact), hasMore };
+  return { results, hasMore };
 }
 
 export function openNamespaceSwitcher() {
