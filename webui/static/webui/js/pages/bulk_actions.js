@@ -33,9 +33,9 @@ import {
 } from "../stats/subscriptions.js";
 import { clearRequest } from "../subscriptions/clear.js";
 import { pauseAction, resumeAction } from "../subscriptions/pause.js";
+import { refusal } from "../subscriptions/refusals.js";
 import { resetAction } from "../subscriptions/reset.js";
 import { undoAction } from "../subscriptions/undo.js";
-import { refusal } from "../subscriptions/refusals.js";
 
 const MAX_LISTED_NAMES = 10_000;
 

@@ -2,8 +2,8 @@
 
 import { api, banner, format, h } from "../kit/index.js";
 import { describeInternal } from "../stats/subscriptions.js";
-import { harmBanner } from "./reset.js";
 import { refusal } from "./refusals.js";
+import { harmBanner } from "./reset.js";
 
 const MINUTE_MS = 60_000;
 const KINDS = { seek: "Reset", clear_backlog: "Backlog cleared", skip: "Messages skipped" };

@@ -16,9 +16,9 @@ import {
   render,
 } from "../kit/index.js";
 import { messageId, textPreview } from "../messages/values.js";
+import { refusal } from "../subscriptions/refusals.js";
 import { consumerLink } from "./key_ranges.js";
 import { topic } from "./store.js";
-import { refusal } from "../subscriptions/refusals.js";
 
 const MAX_WAITS = 5;
 const STATES = {
@@ -40,7 +40,8 @@ let subscription = null;
 let shownDetails = null;
 let table;
 
-const action = (label, onclick) => button(label, { disabledReason: refusal(shownDetails, "retryKeys"), onclick });
+const action = (label, onclick) =>
+  button(label, { disabledReason: refusal(shownDetails, "retryKeys"), onclick });
 const detail = (content) => content && h("p", { class: "muted small nowrap" }, content);
 
 /** @param {string} name @param {Api.BlockedKey} key */

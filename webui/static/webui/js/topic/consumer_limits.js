@@ -2,8 +2,8 @@
 
 import { editSubscriptionSetting } from "../admin/settings.js";
 import { button, format, isAttached } from "../kit/index.js";
-import { topic } from "./store.js";
 import { refusal } from "../subscriptions/refusals.js";
+import { topic } from "./store.js";
 
 /** @param {Api.SubscriptionSummary} summary */
 export function consumerLimitButtons(summary) {

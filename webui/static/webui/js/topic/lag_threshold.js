@@ -3,8 +3,8 @@
 import { editSubscriptionSetting, UNLIMITED } from "../admin/settings.js";
 import { button, format } from "../kit/index.js";
 import { isInternal } from "../stats/subscriptions.js";
-import { topic } from "./store.js";
 import { refusal } from "../subscriptions/refusals.js";
+import { topic } from "./store.js";
 
 /** A threshold beyond this multiple of the largest lag would flatten the chart. */
 const MAX_LINE_RATIO = 4;
@@ -20,7 +20,8 @@ export function lagThresholdButton(subscription) {
     variant: "quiet",
     icon: "bell",
     disabledReason: refusal(subscription, "configure"),
-    onclick: () => editSubscriptionSetting(topic.name, name, "lagThreshold", { label: "Lag threshold", help }),
+    onclick: () =>
+      editSubscriptionSetting(topic.name, name, "lagThreshold", { label: "Lag threshold", help }),
   });
 }
 

@@ -22,6 +22,7 @@ import { isInternal, isReserved, jobLabel, lastSeen, typeLabel } from "../stats/
 import { disconnectButton } from "../subscriptions/disconnect.js";
 import { pauseBanner } from "../subscriptions/pause.js";
 import { rateLimitBanner } from "../subscriptions/rate_limit.js";
+import { refusal } from "../subscriptions/refusals.js";
 import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
 import { consumerLimitButtons } from "./consumer_limits.js";
@@ -29,7 +30,6 @@ import { consumerLink, foldKeyRanges, hashShare, mountKeyRanges, showKeyRanges }
 import { lagThresholdButton, lagThresholdLines } from "./lag_threshold.js";
 import { topic } from "./store.js";
 import { lastMove, subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
-import { refusal } from "../subscriptions/refusals.js";
 
 const PAGE_SIZE = 10;
 const MAX_LISTED = 6;
@@ -73,7 +73,11 @@ export function mountSubscriptionDetail() {
 /** @param {Api.ConsumerStats} row */
 function consumerAction({ consumerName: consumer, registeredAtMs, clientId }) {
   const target = { topic: topic.name, subscription: shownSummary.name, consumer, registeredAtMs, clientId };
-  return disconnectButton(target, { variant: "quiet", disabledReason: refusal(shownSummary, "disconnect"), "aria-label": `Disconnect ${consumer}` });
+  return disconnectButton(target, {
+    variant: "quiet",
+    disabledReason: refusal(shownSummary, "disconnect"),
+    "aria-label": `Disconnect ${consumer}`,
+  });
 }
 
 function mountConsumers() {
