@@ -33,6 +33,7 @@ from scalable.api.rest.pauses import serialize_pause
 from scalable.api.rest.router import Router
 from scalable.api.rest.segments import ReaderCheckpointBody, serialize_checkpoint
 from scalable.api.rest.waiting import retry_while_in_use
+from scalable.domain import subscription_actions
 from scalable.domain.access import MAX_SUBSCRIPTION_ROLES, Permission, Scope, Subject
 from scalable.domain.capabilities import Capability
 from scalable.domain.errors import (
@@ -77,7 +78,6 @@ from scalable.domain.errors import (
     WritesPaused,
 )
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.subscriptions import actions
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.blocked_keys import BlockedKey
@@ -327,13 +327,15 @@ def get_subscription(
     return {**_serialize_details(stats), **serialize_actions(refused)}
 
 
-def serialize_actions(refused: Mapping[actions.SubscriptionAction, str]) -> rest.SubscriptionActions:
-    by_reason: dict[str, list[actions.SubscriptionAction]] = {}
+def serialize_actions(
+    refused: Mapping[subscription_actions.SubscriptionAction, str],
+) -> rest.SubscriptionActions:
+    by_reason: dict[str, list[subscription_actions.SubscriptionAction]] = {}
     for action, reason in refused.items():
         by_reason.setdefault(reason, []).append(action)
 
     return {
-        "allowedActions": [action for action in actions.CAPABILITIES if action not in refused],
+        "allowedActions": [action for action in subscription_actions.CAPABILITIES if action not in refused],
         "refusedActions": [{"actions": names, "reason": reason} for reason, names in by_reason.items()],
     }
 

@@ -9,6 +9,7 @@ from functools import cache
 
 from django.conf import settings
 
+from scalable.domain import subscription_actions
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import (
     Forbidden,
@@ -20,8 +21,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.replication import reject_reserved
-from scalable.domain.subscriptions import actions
-from scalable.domain.subscriptions.actions import SubscriptionAction
+from scalable.domain.subscription_actions import SubscriptionAction
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -103,11 +103,11 @@ class ActionJudge:
         """Return the refused actions with their reasons. `owners` are the subscription's roles."""
         scope = Scope(*astuple(name))
         if denial := self._find_denial(scope, subscription, owners):
-            return dict.fromkeys(actions.CAPABILITIES, denial.reason)
+            return dict.fromkeys(subscription_actions.CAPABILITIES, denial.reason)
 
-        refused = actions.list_obstacles(name.tenant, subscription, kind, job_engine)
+        refused = subscription_actions.list_obstacles(name.tenant, subscription, kind, job_engine)
         topic_refusals = self._list_topic_refusals(Scope(name.tenant, name.namespace))
-        for action, capability in actions.CAPABILITIES.items():
+        for action, capability in subscription_actions.CAPABILITIES.items():
             if capability and capability in topic_refusals:
                 refused[action] = topic_refusals[capability].reason
         return refused

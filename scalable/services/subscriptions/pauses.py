@@ -12,7 +12,7 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidParameter, SubscriptionNotPausable
 from scalable.domain.names import TopicName
 from scalable.domain.pause_requests import PauseRequest, add_request
-from scalable.domain.subscriptions.actions import find_own_reader
+from scalable.domain.subscription_actions import find_own_reader
 from scalable.metadata import pauses, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit

@@ -6,7 +6,7 @@ from scalable import events
 from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.actions import find_own_reader
+from scalable.domain.subscription_actions import find_own_reader
 from scalable.metadata import pauses, rate_limits, subscriptions
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord

@@ -2,7 +2,7 @@
 
 from typing import Literal, NotRequired, TypedDict
 
-from scalable.domain.subscriptions.actions import SubscriptionAction
+from scalable.domain.subscription_actions import SubscriptionAction
 from scalable.domain.subscriptions.blocked_keys import KeyState, WaitReason
 from scalable.domain.subscriptions.pauses import WarningCode
 from scalable.domain.subscriptions.pending import Bound

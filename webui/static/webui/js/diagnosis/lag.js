@@ -24,7 +24,7 @@ const keysByProblem = new Map();
 /** @param {Api.Problem["details"]} problem */
 const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
 
-/** @param {Api.Problem & Api.SubscriptionActions} problem */
+/** @param {Api.Problem & import("../subscriptions/refusals.js").Refusable} problem */
 export function lagFixes(problem) {
   const { topic, subscription, details } = problem;
   const link = (label, tab, query) => button(label, { href: topicUrl(topic, tab, query) });

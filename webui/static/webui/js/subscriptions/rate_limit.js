@@ -5,7 +5,7 @@ import { editSubscriptionSetting } from "../admin/settings.js";
 import { banner, button, format, h } from "../kit/index.js";
 import { refusal } from "./refusals.js";
 
-/** @param {{topic: string, name: string} & Api.SubscriptionActions} subscription @param {string} label */
+/** @param {{topic: string, name: string} & import("./refusals.js").Refusable} subscription @param {string} label */
 export const rateLimitButton = (subscription, label) =>
   button(label, {
     icon: "gauge",
