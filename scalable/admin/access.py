@@ -11,7 +11,7 @@ from django.urls import reverse_lazy
 from scalable.admin.base import CappedPaginator, ReadOnlyAdmin
 from scalable.admin.site import site
 from scalable.metadata.audit import IndexedColumn, distinct_values
-from scalable.models.access import Grant, ServiceToken, Tenant
+from scalable.models.access import Grant, ServiceToken, Tenant, read_actions
 from scalable.models.audit import AuditEvent
 
 MAX_FILTER_VALUES = 200
@@ -41,9 +41,13 @@ class UserAdmin(AccessAdmin):
 class GrantAdmin(AccessAdmin):
     creation_hint = "Create grants in the console or with `scalable-topics permissions grant`."
     console_url = reverse_lazy("webui:access", query={"tab": "grants"})
-    list_display = ("role", "tenant", "namespace", "topic", "actions")
+    list_display = ("role", "tenant", "namespace", "topic", "permissions")
     list_filter = ("tenant",)
     search_fields = ("role", "tenant", "namespace", "topic")
+
+    @admin.display(description="Actions")
+    def permissions(self, grant: Grant) -> str:
+        return ", ".join(read_actions(grant.actions, grant.exact_actions))
 
 
 @admin.register(Tenant, site=site)

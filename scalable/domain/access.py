@@ -77,6 +77,8 @@ class Permission(StrEnum):
     CONSUME = "consume"
     READ = "read"
     """Read messages without a subscription, and peek at any subscription."""
+    INSPECT = "inspect"
+    """Read messages with only their visible fields."""
     LOOKUP = "lookup"
     ADMIN = "admin"
     REPLICATE = "replicate"
@@ -96,6 +98,7 @@ GRANTABLE = frozenset(
         Permission.PRODUCE,
         Permission.CONSUME,
         Permission.READ,
+        Permission.INSPECT,
         Permission.LOOKUP,
         Permission.ADMIN,
         Permission.REPLICATE,
@@ -106,8 +109,11 @@ FROM_GRANTS = GRANTABLE | {Permission.METRICS, Permission.TRANSACT}
 
 _IMPLIED = {
     Permission.PRODUCE: frozenset({Permission.PRODUCE, Permission.LOOKUP}),
-    Permission.CONSUME: frozenset({Permission.CONSUME, Permission.READ, Permission.LOOKUP}),
-    Permission.READ: frozenset({Permission.READ, Permission.LOOKUP}),
+    Permission.CONSUME: frozenset(
+        {Permission.CONSUME, Permission.READ, Permission.INSPECT, Permission.LOOKUP}
+    ),
+    Permission.READ: frozenset({Permission.READ, Permission.INSPECT, Permission.LOOKUP}),
+    Permission.INSPECT: frozenset({Permission.INSPECT, Permission.LOOKUP}),
     Permission.LOOKUP: frozenset({Permission.LOOKUP}),
     Permission.ADMIN: GRANTABLE - {Permission.REPLICATE},
     Permission.REPLICATE: frozenset({Permission.REPLICATE, Permission.LOOKUP}),

@@ -32,7 +32,15 @@ from scalable.metadata.clock_steps import read_last_step
 from scalable.metadata.identity import IS_EXTERNAL_USER, read_mappings
 from scalable.metadata.name_search import match_topic
 from scalable.models import LoginLink, Namespace, Topic
-from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant, TokenCutoff
+from scalable.models.access import (
+    AccessStamp,
+    Grant,
+    ServiceToken,
+    Tenant,
+    TokenCutoff,
+    read_actions,
+    to_action_columns,
+)
 
 # Tenants
 
@@ -197,10 +205,10 @@ def read_rules() -> AccessRules:
     """
     version = read_rules_version()
 
-    rows = Grant.objects.values_list("tenant", "namespace", "topic", "role", "actions")
+    rows = Grant.objects.values_list("tenant", "namespace", "topic", "role", "actions", "exact_actions")
     grants_by_role: defaultdict[str, dict[Scope, frozenset[Permission]]] = defaultdict(dict)
-    for tenant, namespace, topic, role, actions in rows.iterator():
-        grants_by_role[role][Scope(tenant, namespace, topic)] = frozenset(map(Permission, actions))
+    for tenant, namespace, topic, role, actions, exact_actions in rows.iterator():
+        grants_by_role[role][Scope(tenant, namespace, topic)] = _to_permissions(actions, exact_actions)
 
     for tenant, roles in Tenant.objects.exclude(admin_roles=[]).values_list("name", "admin_roles"):
         for role in roles:
@@ -219,6 +227,10 @@ def read_rules() -> AccessRules:
     )
 
 
+def _to_permissions(actions: list[str], exact_actions: list[str] | None) -> frozenset[Permission]:
+    return frozenset(map(Permission, read_actions(actions, exact_actions)))
+
+
 def _revoked_token_ids() -> frozenset[str]:
     unexpired = Q(expires_at=None) | Q(expires_at__gt=ClockTimestamp())
     tokens = ServiceToken.objects.filter(unexpired, revoked_at__isnull=False)
@@ -227,8 +239,8 @@ def _revoked_token_ids() -> frozenset[str]:
 
 def grants_at(scope: Scope) -> dict[str, frozenset[Permission]]:
     """Return each role's permissions on this scope, excluding inherited ones."""
-    rows = _filter_scope(scope).order_by("role").values_list("role", "actions")
-    return {role: frozenset(map(Permission, actions)) for role, actions in rows}
+    rows = _filter_scope(scope).order_by("role").values_list("role", "actions", "exact_actions")
+    return {role: _to_permissions(actions, exact_actions) for role, actions, exact_actions in rows}
 
 
 def list_grants(*, search: str, limit: int, offset: int) -> tuple[list[GrantRecord], int]:
@@ -241,7 +253,9 @@ def list_grants(*, search: str, limit: int, offset: int) -> tuple[list[GrantReco
 
     records = [
         GrantRecord(
-            Scope(row.tenant, row.namespace, row.topic), row.role, frozenset(map(Permission, row.actions))
+            Scope(row.tenant, row.namespace, row.topic),
+            row.role,
+            _to_permissions(row.actions, row.exact_actions),
         )
         for row in rows[offset : offset + limit]
     ]
@@ -292,15 +306,15 @@ def has_grant(scope: Scope, role: str) -> bool:
 
 def put_grant(scope: Scope, role: str, actions: Iterable[Permission]) -> None:
     """Create or replace a role's grant on a scope."""
-    values = sorted(action.value for action in actions)
-    if not _filter_scope(scope).filter(role=role).update(actions=values):
+    columns = to_action_columns(action.value for action in actions)
+    if not _filter_scope(scope).filter(role=role).update(**columns):
         Grant.objects.create(
             tenant=scope.tenant,
             namespace=scope.namespace,
             topic=scope.topic,
             role=role,
-            actions=values,
             created_at=ClockTimestamp(),
+            **columns,
         )
 
 

@@ -1,5 +1,7 @@
 """Tenants, grants, service tokens and login links."""
 
+from collections.abc import Iterable
+
 from django.conf import settings
 from django.contrib.postgres.fields import ArrayField
 from django.db import models
@@ -38,6 +40,9 @@ class Grant(models.Model):
     """A role's permissions on a tenant, namespace or topic. The namespace and topic need not exist yet.
 
     The metrics permission applies to the installation, and is the only one granted on the system tenant.
+
+    Version 0.9 fails on an action that it does not know. A grant with `inspect` therefore has `lookup` in its
+    place in `actions`, and the true list in `exact_actions`. Read both with `read_actions`.
     """
 
     tenant = models.CharField(max_length=255)
@@ -45,6 +50,7 @@ class Grant(models.Model):
     topic = models.CharField(max_length=255, default="", blank=True)
     role = models.CharField(max_length=255)
     actions = ArrayField(models.CharField(max_length=16))
+    exact_actions = ArrayField(models.CharField(max_length=16), null=True)
     created_at = models.DateTimeField()
 
     class Meta:
@@ -71,6 +77,20 @@ class Grant(models.Model):
 
     def __str__(self) -> str:
         return f"{self.role} on {'/'.join(filter(None, (self.tenant, self.namespace, self.topic)))}"
+
+
+def to_action_columns(actions: Iterable[str]) -> dict[str, list[str] | None]:
+    """Return a grant's values for these actions, by column."""
+    exact = sorted(actions)
+    known = sorted({"lookup" if action == "inspect" else action for action in exact})
+    return {"actions": known, "exact_actions": None if exact == known else exact}
+
+
+def read_actions(actions: list[str], exact_actions: list[str] | None) -> list[str]:
+    """Return a grant's sorted actions. Version 0.9 changes only `actions`, which outdates the exact ones."""
+    if exact_actions and to_action_columns(exact_actions)["actions"] == actions:
+        return exact_actions
+    return sorted(actions)
 
 
 class ServiceToken(models.Model):

@@ -23,7 +23,7 @@ from scalable.domain.access import READ_ACTION
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolve
 from scalable.domain.configuration.settings import SETTINGS
-from scalable.domain.configuration.values import Choice, Quantity
+from scalable.domain.configuration.values import Choice, MessageParts, Quantity
 from scalable.domain.errors import BY_CODE, ScalableError
 from scalable.domain.jobs import OPTIONS
 from tools import interface
@@ -106,6 +106,8 @@ def declared_settings() -> Rows:
                 values = f"Such as {units.example}" + (f", or {code(unlimited)}" if unlimited else "")
             case Choice(labels=labels):
                 values = code(*labels)
+            case MessageParts():
+                values = f"A list of {code('key', 'properties.NAME', 'value.PATH')}, or {code('none')}"
             case _:
                 values = code("true", "false") if setting.type.kind == "switch" else "A list"
         yield code(setting.name), ", ".join(setting.levels), values, setting.help

@@ -32,6 +32,7 @@ from scalable.domain.errors import (
     TenantNotFound,
     TenantProtected,
     TokenNotFound,
+    UpgradeIncomplete,
     UserExists,
     UserInactive,
     UserNotFound,
@@ -51,7 +52,14 @@ api = Router("Access", needs_topics=False)
 USER = "admin/v2/users/<str:username>"
 
 CONFLICTS = (AlreadyExists, ChangeConflict)
-GRANT_ERRORS = (NamespaceDeleting, TenantProtected, AccessQuotaExceeded, LimitExceeded, *CONFLICTS)
+GRANT_ERRORS = (
+    NamespaceDeleting,
+    TenantProtected,
+    AccessQuotaExceeded,
+    LimitExceeded,
+    UpgradeIncomplete,
+    *CONFLICTS,
+)
 MIN_TTL_SECONDS = 0.001
 MAX_TTL_SECONDS = 100 * 366 * 24 * 3600
 

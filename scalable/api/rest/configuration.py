@@ -45,6 +45,7 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     TopicDeleted,
     TopicNotFound,
+    UpgradeIncomplete,
 )
 from scalable.domain.names import NamespaceName, SettingScope, TopicName, validate_part
 from scalable.metadata import pauses
@@ -80,6 +81,7 @@ CHANGE_ERRORS = (
     ChangeConflict,
     ChangeHarmful,
     RateLimitUnconfirmed,
+    UpgradeIncomplete,
 )
 
 

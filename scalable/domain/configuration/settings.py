@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from scalable.domain import visible_fields
 from scalable.domain.access import (
     GRANTABLE,
     MAX_SUBSCRIPTION_ROLES,
@@ -15,7 +16,16 @@ from scalable.domain.access import (
     validate_role,
 )
 from scalable.domain.autoscale.policy import parse_override
-from scalable.domain.configuration.values import Choice, Fields, Names, Quantity, Switch, ValueType, convert
+from scalable.domain.configuration.values import (
+    Choice,
+    Fields,
+    MessageParts,
+    Names,
+    Quantity,
+    Switch,
+    ValueType,
+    convert,
+)
 from scalable.domain.diagnosis.problems import ProblemKind, Thresholds
 from scalable.domain.errors import InvalidParameter, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE
@@ -33,7 +43,16 @@ MAX_MESSAGES_PER_SECOND = 10_000_000
 
 SettingLevel = Literal["namespace", "topic", "subscription"]
 Group = Literal[
-    "time", "quota", "threshold", "storage", "schema", "clients", "consumers", "subscription", "other"
+    "time",
+    "quota",
+    "threshold",
+    "storage",
+    "schema",
+    "clients",
+    "consumers",
+    "privacy",
+    "subscription",
+    "other",
 ]
 
 
@@ -350,6 +369,18 @@ DELETION_PROTECTION = _declare(
     column="deletion_protection",
     action="deletion_protection",
     field="enabled",
+)
+VISIBLE_FIELDS = _declare(
+    "visibleFields",
+    "Visible fields",
+    "The only parts of a message that a role with the inspect permission sees.",
+    MessageParts(),
+    group="privacy",
+    default=[visible_fields.NONE],
+    may_cause=(),
+    column="visible_fields",
+    action="visible_fields",
+    field="visibleFields",
 )
 SCHEMA_STRATEGY = _declare(
     "schemaStrategy",

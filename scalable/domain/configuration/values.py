@@ -12,10 +12,11 @@ from typing import Any, Literal
 
 import msgspec
 
+from scalable.domain import visible_fields
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.units import Units
 
-Kind = Literal["duration", "size", "count", "percent", "choice", "switch", "names", "object"]
+Kind = Literal["duration", "size", "count", "percent", "choice", "switch", "names", "fields", "object"]
 
 
 class ValueType:
@@ -144,6 +145,22 @@ class Names(ValueType):
 
     def describe(self, value: list[str]) -> str:
         return ", ".join(value)
+
+
+@dataclass(frozen=True)
+class MessageParts(Names):
+    """The entries of `VisibleFields`. A text can list them with commas."""
+
+    check: Callable[[str], str] = visible_fields.check_entry
+    max_count: int = visible_fields.MAX_ENTRIES
+    kind: Kind = "fields"
+
+    def validate(self, value: object) -> list[str]:
+        listed = visible_fields.split_entries(value) if isinstance(value, str) else value
+        entries = super().validate([visible_fields.NONE] if listed == [] else listed)
+        if visible_fields.NONE in entries and len(entries) > 1:
+            raise ValueError(f"write either {visible_fields.NONE} or the fields")
+        return entries
 
 
 @dataclass(frozen=True)

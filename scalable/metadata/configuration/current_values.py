@@ -15,6 +15,7 @@ from scalable.domain.configuration.settings import (
 )
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.models.access import read_actions
 
 _Row = Mapping[str, Any]
 
@@ -89,9 +90,16 @@ def _read_grants(namespace: NamespaceName, wanted: Collection[Address]) -> dict[
     scopes = {getattr(address.scope, "name", ""): address.scope for address in wanted}
     roles = list({address.role for address in wanted})
     rows = _select(
-        ["topic", "role", "actions"], _GRANTS, [namespace.tenant, namespace.namespace, list(scopes), roles]
+        ["topic", "role", "actions", "exact_actions"],
+        _GRANTS,
+        [namespace.tenant, namespace.namespace, list(scopes), roles],
     )
-    return {Address(scopes[row["topic"]], GRANT, role=row["role"]): sorted(row["actions"]) for row in rows}
+    return {
+        Address(scopes[row["topic"]], GRANT, role=row["role"]): read_actions(
+            row["actions"], row["exact_actions"]
+        )
+        for row in rows
+    }
 
 
 def _select(

@@ -23,6 +23,7 @@ from scalable.domain.errors import DocumentTooLarge, NamespaceNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.models import Grant, Namespace, ReplicationSource, Subscription, SubscriptionReplication, Topic
+from scalable.models.access import read_actions
 
 _CREATED_BY_WORKER = Q(properties__contains={dead_letters.TOPIC_PROPERTY: "true"})
 
@@ -109,8 +110,8 @@ def _read_subscriptions(incarnations: Collection[int]) -> dict[int, dict[str, Su
 def _read_grants(name: NamespaceName) -> Mapping[str, RoleGrants]:
     rows = Grant.objects.filter(tenant=name.tenant, namespace=name.namespace)
     by_topic: dict[str, dict[str, list[str]]] = defaultdict(dict)
-    for topic, role, actions in rows.values_list("topic", "role", "actions"):
-        by_topic[topic][role] = sorted(actions)
+    for topic, role, actions, exact_actions in rows.values_list("topic", "role", "actions", "exact_actions"):
+        by_topic[topic][role] = read_actions(actions, exact_actions)
     return by_topic
 
 

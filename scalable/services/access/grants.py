@@ -30,7 +30,7 @@ from scalable.domain.names import NamespaceName, validate_part
 from scalable.metadata import access, namespaces, topics
 from scalable.metadata.diagnosis.problems import filter_by_status
 from scalable.metadata.topics import Page, TopicFilter
-from scalable.services import audit, limits
+from scalable.services import audit, limits, versions
 from scalable.services.access import authorization
 from scalable.services.access.authorization import rules, visible_scopes
 
@@ -74,7 +74,8 @@ def search_tenant_admins(*, search: str, limit: int) -> list[access.GrantRecord]
 def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collection[str]) -> None:
     """Raise Forbidden if the subject lacks `replicate` and would add it to a role's grant.
 
-    Only a superuser can grant `metrics`. Raises InvalidName for a new grant to a role with `*`.
+    Only a superuser can grant `metrics`. Raises InvalidName for a new grant to a role with `*`, and
+    UpgradeIncomplete for `inspect`.
     """
     if Permission.METRICS in actions:
         authorization.require(subject=subject, permission=Permission.SUPERUSER)
@@ -82,6 +83,9 @@ def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collect
     permission = Permission.REPLICATE
     if permission in actions and permission not in access.grants_at(scope).get(role, ()):
         authorization.require(subject=subject, permission=permission, scope=scope)
+
+    if Permission.INSPECT in actions:
+        versions.require_upgraded("0.10.0", feature="The inspect permission")
 
     if has_wildcard(role) and not access.has_grant(scope, role):
         refuse_wildcard(role)

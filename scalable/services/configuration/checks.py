@@ -19,6 +19,7 @@ from scalable.domain.configuration.settings import (
     REPLICATED,
     ROLES,
     STORAGE_BACKEND,
+    VISIBLE_FIELDS,
 )
 from scalable.domain.errors import (
     NamespaceDeleting,
@@ -29,7 +30,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.metadata import namespaces, subscriptions
 from scalable.metadata.configuration.overrides import Overrides
-from scalable.services import capabilities, limits, policies, storage
+from scalable.services import capabilities, limits, policies, storage, versions
 from scalable.services.access import authorization, grants
 from scalable.services.attached.policies import authorize_change
 from scalable.services.subscriptions import rate_limits, roles
@@ -100,6 +101,8 @@ def _check_value(
         PROPERTIES.validate(value)  # The server's own properties count too.
     elif change.setting is STORAGE_BACKEND:
         storage.validate_backend(scope.tenant, value)
+    elif change.setting is VISIBLE_FIELDS:
+        versions.require_upgraded("0.10.0", feature=f"The setting {VISIBLE_FIELDS.name}")
     elif change.setting is DELETION_PROTECTION and value:
         # Do not promise what comes too late for some of the topics.
         if namespaces.read(scope.tenant, scope.namespace).deleting:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import gt
 from typing import Any, NamedTuple
 
+from scalable.domain import visible_fields
 from scalable.domain.configuration.changes import Change
 from scalable.domain.configuration.settings import (
     DEDUPLICATION,
@@ -12,6 +13,7 @@ from scalable.domain.configuration.settings import (
     REPLICATED,
     ROLES,
     SCHEMA_STRATEGY,
+    VISIBLE_FIELDS,
     Setting,
 )
 from scalable.domain.effects import Effect
@@ -38,6 +40,11 @@ SAFEGUARDS = (
         SCHEMA_STRATEGY,
         lambda old, new: Strategy(new).accepts_more_than(Strategy(old)),
         "accepts new schemas that are refused now",
+    ),
+    Safeguard(
+        VISIBLE_FIELDS,
+        lambda old, new: not set(new) <= {*old, visible_fields.NONE},
+        "shows more of each message to the roles with the inspect permission",
     ),
 )
 

@@ -5,7 +5,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 from scalable.wire.described import PolicyOverrideJson
 from scalable.wire.rest.common import Page
 
-Action = Literal["produce", "consume", "read", "lookup", "admin", "replicate", "metrics"]
+Action = Literal["produce", "consume", "read", "inspect", "lookup", "admin", "replicate", "metrics"]
 MappingKind = Literal["group", "certificate", "token"]
 
 

@@ -23,6 +23,7 @@ GRANTED = {
     "consumer": "consume",
     "reader": "lookup",
     "auditor": "read",
+    "support": "inspect",
     "namespace admin": "admin",
     "peer": "replicate",
 }
@@ -34,7 +35,10 @@ AUTHORIZED: Mapping[Permission, frozenset[str]] = {
     Permission.PRODUCE: frozenset({"producer", *_ADMINS}),
     Permission.CONSUME: frozenset({"consumer", *_ADMINS}),
     Permission.READ: frozenset({"consumer", "auditor", *_ADMINS}),
-    Permission.LOOKUP: frozenset({"producer", "consumer", "auditor", "reader", "peer", *_ADMINS, "system"}),
+    Permission.INSPECT: frozenset({"consumer", "auditor", "support", *_ADMINS}),
+    Permission.LOOKUP: frozenset(
+        {"producer", "consumer", "auditor", "support", "reader", "peer", *_ADMINS, "system"}
+    ),
     Permission.ADMIN: frozenset(_ADMINS),
     Permission.REPLICATE: frozenset({"peer", "superuser"}),
     Permission.SUPERUSER: frozenset({"superuser"}),

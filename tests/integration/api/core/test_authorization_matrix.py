@@ -142,7 +142,7 @@ def test_unauthorized_response_leaks_nothing(
 
 
 def test_read_only_permissions_change_nothing() -> None:
-    read_only = {Permission.LOOKUP, Permission.READ, Permission.METRICS}
+    read_only = {Permission.LOOKUP, Permission.INSPECT, Permission.READ, Permission.METRICS}
     for name, (_, _, endpoint) in ENDPOINTS.items():
         assert endpoint.permission not in read_only or not endpoint.changes(), name
 

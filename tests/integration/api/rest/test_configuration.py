@@ -18,7 +18,7 @@ from scalable.domain.configuration.settings import (
     Setting,
     list_settings,
 )
-from scalable.domain.configuration.values import Choice, Quantity
+from scalable.domain.configuration.values import Choice, MessageParts, Quantity
 from scalable.services import retention
 from scalable.services.configuration import changes as service
 from scalable.services.configuration import setters
@@ -44,6 +44,8 @@ def own_values(path: str) -> dict[str, Any]:
 
 
 def sample(setting: Setting) -> object:
+    if isinstance(setting.type, MessageParts):
+        return ["key", "value.id"]
     if isinstance(setting.type, Choice):
         return next(iter(setting.type.labels))
     return setting.type.maximum if isinstance(setting.type, Quantity) else True

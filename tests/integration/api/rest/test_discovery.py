@@ -49,7 +49,7 @@ def test_results_follow_grants(
         "readOnly": False,
         "binaryUrl": None,
         "roles": ["vera"],
-        "grants": [{"scope": scope, "permissions": ["consume", "lookup", "read"]}],
+        "grants": [{"scope": scope, "permissions": ["consume", "inspect", "lookup", "read"]}],
     }
 
 

@@ -12,7 +12,7 @@ from scalable.cli import yaml_files
 from scalable.domain.access import Permission, Scope
 from scalable.domain.configuration.documents.schema import SCHEMA
 from scalable.domain.configuration.settings import STORAGE_BACKEND, Setting, SettingLevel, list_settings
-from scalable.domain.configuration.values import Choice, Names, Quantity
+from scalable.domain.configuration.values import Choice, MessageParts, Names, Quantity
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.access import put_grant
@@ -76,6 +76,8 @@ def values_of(setting: Setting) -> st.SearchStrategy[Any]:
         return st.just("postgres")
     if isinstance(kind, Choice):
         return st.sampled_from(list(kind.labels))
+    if isinstance(kind, MessageParts):
+        return st.just(["none"]) | st.sets(st.sampled_from(["key", "value.a\\,b"]), min_size=1).map(sorted)
     if isinstance(kind, Names):
         return st.sets(st.sampled_from(["*", "no", "billing"]), min_size=1).map(sorted)
     if not isinstance(kind, Quantity):

@@ -91,6 +91,7 @@ export function openGrant({ role, scope, actions = [] } = {}) {
         parse: parseActions,
         options: {
           lookup: "lookup",
+          inspect: "inspect",
           read: "read",
           produce: "produce",
           consume: "consume",
@@ -98,7 +99,7 @@ export function openGrant({ role, scope, actions = [] } = {}) {
           replicate: "replicate",
           ...((!scope || scope === INSTALLATION) && { metrics: "metrics" }),
         },
-        help: "Lookup shows topics and their stats, but no messages. Read adds the messages, and changes nothing. Consume adds subscriptions of the role's own. Admin allows everything except replication.",
+        help: "Lookup shows topics and their stats, but no messages. Inspect adds their visible fields. Read adds whole messages, and changes nothing. Consume adds subscriptions of the role's own. Admin allows everything except replication.",
       },
     ],
     review: (grant) => reviewGrant(grant, actions),

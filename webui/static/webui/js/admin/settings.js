@@ -22,6 +22,7 @@ import {
 import { changeDialog } from "./changes.js";
 import { scopeLevel, scopePath } from "./scopes.js";
 import { showUsage } from "./usage.js";
+import { entriesField } from "./visible_fields.js";
 
 export const UNLIMITED = -1;
 const SWITCH_STATES = { on: "On", off: "Off" };
@@ -176,6 +177,8 @@ export function settingFields({ type, field, levels, choices, unlimited, example
   });
 
   if (type === "switch") return [modeField(SWITCH_STATES, text)];
+  if (type === "fields")
+    return [modeField({ custom: "Show these fields", none: "Show none" }, "custom"), entriesField(field, value)];
   if (choices) return [modeField(choices, value === null ? "inherit" : value)];
 
   function parse(typed) {

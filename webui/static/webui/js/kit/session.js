@@ -4,7 +4,7 @@
  */
 
 /**
- * @typedef {"lookup"|"produce"|"consume"|"read"|"admin"|"replicate"|"superuser"} Permission
+ * @typedef {"lookup"|"produce"|"consume"|"read"|"inspect"|"admin"|"replicate"|"superuser"} Permission
  *
  * @typedef {object} Config
  * @property {string} root The path of the home page.
