@@ -109,9 +109,10 @@ from scalable.services.stats.results import SubscriptionStats, TopicStats
 from scalable.services.stats.subscriptions import Assignments
 from scalable.services.subscriptions import key_ranges, lifecycle, position_copies
 from scalable.services.subscriptions import peek as peek_service
+from scalable.services.subscriptions import roles as subscription_roles
 from scalable.services.subscriptions import seek as seek_service
 from scalable.services.subscriptions.access import ActionJudge
-from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
+from scalable.services.subscriptions.cursors import AtPositions, AtTime, CopiedPosition, Start
 from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
 from scalable.services.topics.dead_letters import create_default_topic
 from scalable.wire import rest
@@ -156,13 +157,15 @@ def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings
 class CreateSubscriptionQuery(CreateOnlyQuery):
     """The start position is one of `initialPosition`, `timestamp`, `positionOf` or the positions in the body.
 
-    `positionOf` names a subscription that the caller may use, whose unacknowledged messages are copied.
+    `positionOf` names a subscription that the caller may use, whose unacknowledged messages are copied. Its
+    type and roles are then the defaults. Otherwise, the default `type` is `STREAM`.
     Each `role` may use the subscription, and so may a caller without the admin permission. If an
     administrator names no role, only administrators may use the subscription.
     With `createOnly`, the request fails if the subscription exists.
     """
 
-    type: rest.SubscriptionKind = "STREAM"
+    type: rest.SubscriptionKind | UnsetType = UNSET
+    preview: bool = False
     role: list[str] = []
     exclusive: bool = False
     holds_pruning: bool = True
@@ -220,11 +223,25 @@ def create_subscription(
     query: CreateSubscriptionQuery,
     body: StartPositionsBody | None,
     subject: Subject,
-) -> None:
+) -> rest.NewSubscriptionPreview | None:
     """Create a subscription if it does not exist."""
+    start = _find_start(topic, subscription, query, body, subject) or "earliest"
+    copy = start if isinstance(start, CopiedPosition) else None
+    kind = copy.kind if copy else SubscriptionType(query.type or "STREAM")
+
+    if query.preview:
+        wanted_roles = query.role or (copy.roles if copy else ())
+        return {
+            "type": kind.value,
+            "roles": list(
+                subscription_roles.choose(subject, topic, subscription, wanted_roles, joining=False)
+            ),
+            "warnings": list(copy.warnings) if copy else [],
+        }
+
     request = SubscriptionRequest(
-        kind=SubscriptionType(query.type),
-        start=_find_start(topic, subscription, query, body, subject) or "earliest",
+        kind=kind,
+        start=start,
         exclusive=query.exclusive,
         holds_pruning=query.holds_pruning,
         replicated=query.replicated,
@@ -232,6 +249,7 @@ def create_subscription(
         create_only=query.create_only,
     )
     backend_for(topic).create_subscription(subscription, request, subject=subject)
+    return None
 
 
 Roles = Annotated[list[str], Meta(min_length=1, max_length=MAX_SUBSCRIPTION_ROLES)]
@@ -283,7 +301,7 @@ def _find_start(
         raise InvalidParameter(parameter="positionOf", value=query.position_of, problem=problem)
 
     capabilities.require(Capability.COPY_POSITION, Scope(*astuple(topic)))
-    kind = SubscriptionType(query.type) if isinstance(query, CreateSubscriptionQuery) else None
+    kind = SubscriptionType(query.type) if isinstance(query, CreateSubscriptionQuery) and query.type else None
     return position_copies.read_position(
         name=topic, source=query.position_of, target=subscription, kind=kind, subject=subject
     )

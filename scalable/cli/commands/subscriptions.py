@@ -206,9 +206,13 @@ def release_key(
 @subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("--type", "kind", type=KINDS, default="STREAM", show_default=True, help="Subscription type.")
+@click.option("--type", "kind", type=KINDS, help="Subscription type. Default: STREAM.")
 @click.option("--from", "start", type=START, default="earliest", show_default=True, help="Initial position.")
-@click.option("--position-of", metavar="SUBSCRIPTION", help="Start where this subscription is instead.")
+@click.option(
+    "--position-of",
+    metavar="SUBSCRIPTION",
+    help="Start where this subscription is instead, by default with its type and roles.",
+)
 @click.option("--exclusive", is_flag=True, help="Give each segment to one consumer (STREAM only).")
 @click.option(
     "--holds-pruning/--no-holds-pruning",
@@ -248,7 +252,7 @@ def create(
 
     # Its backlog can exceed a quota at once. A list of changes can only start it at the earliest message.
     if holds_pruning and start != "latest" and not allow_disruption:
-        change = setting_change(topic, NEW_SUBSCRIPTION, {"type": kind, "roles": list(roles)})
+        change = setting_change(topic, NEW_SUBSCRIPTION, {"type": kind or "STREAM", "roles": list(roles)})
         change["subscription"] = subscription
         warnings = check_harm(admin, [change])
         if warnings and (start != "earliest" or position_of):

@@ -24,7 +24,7 @@ class SubscriptionAdmin(RestClient):
         topic: TopicName | str,
         subscription: str,
         *,
-        kind: Kind = "STREAM",
+        kind: Kind | None = None,
         initial_position: Edge | int | Checkpoint = "earliest",
         exclusive: bool = False,
         holds_pruning: bool = True,
@@ -37,7 +37,7 @@ class SubscriptionAdmin(RestClient):
         Args:
             topic: The topic name.
             subscription: The subscription name.
-            kind: The subscription type.
+            kind: The subscription type. The default is `STREAM`, or the type of `position_of`.
             initial_position: `"earliest"`, `"latest"`, Unix time in milliseconds or a `Checkpoint`. Segments
                 missing from a checkpoint start at their beginning.
             exclusive: Give each segment of a STREAM subscription to one consumer (PIP-468).
@@ -46,7 +46,7 @@ class SubscriptionAdmin(RestClient):
             roles: The roles that may use it, besides a caller who is not an administrator. If an
                 administrator names none, only administrators may use it.
             position_of: Instead of `initial_position`, start with exactly the messages that this subscription
-                has not acknowledged. See `copy_position`.
+                has not acknowledged, and by default with its type and roles. See `copy_position`.
 
         Raises:
             SubscriptionForbidden: The existing subscription belongs to other roles.
@@ -54,7 +54,7 @@ class SubscriptionAdmin(RestClient):
             SegmentNotFound: The segment does not exist.
             PositionInvalid: A checkpoint position is outside its segment.
         """
-        params: Json = {"type": kind}
+        params: Json = {"type": kind} if kind else {}
         if position_of is not None:
             params["positionOf"] = position_of
         if isinstance(initial_position, str) and (position_of is None or initial_position != "earliest"):

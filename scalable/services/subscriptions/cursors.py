@@ -21,6 +21,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, subtract_ranges
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, topics
@@ -143,6 +144,10 @@ class CopiedPosition:
     incarnation: int
     unacknowledged: Mapping[int, Ranges]
     warnings: Sequence[str] = ()
+    kind: SubscriptionType = SubscriptionType.STREAM
+    """The type of the subscription that starts here."""
+    roles: Sequence[str] = ()
+    """The source's roles, which a new subscription gets unless its request names others."""
 
     def find_position(self, segment_id: int, extent: Extent) -> int:
         (first, _), *_ = self.unacknowledged.get(segment_id, [(0, 0)])

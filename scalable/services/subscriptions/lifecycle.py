@@ -138,7 +138,10 @@ def create_subscription(
 
     # Finding an existing subscription needs no lock. Only a creation or a change does.
     if record is None or create_only or roles or (replicated and not record.replicated):
-        chosen_roles = subscription_roles.choose(subject, name, subscription, roles, joining=joining)
+        default_roles = start.roles if isinstance(start, CopiedPosition) else ()
+        chosen_roles = subscription_roles.choose(
+            subject, name, subscription, roles or default_roles, joining=joining
+        )
         with transaction.atomic():
             # The same round trip looks the subscription up by name again, now under the lock.
             topic, results = topics.lock_with(name, (subscriptions.NAMED,), subscription=subscription)

@@ -14,7 +14,7 @@ from functools import partial
 from itertools import islice
 
 from scalable.domain.access import Subject
-from scalable.domain.errors import InvalidParameter, PositionNotCopyable
+from scalable.domain.errors import InvalidParameter, PositionNotCopyable, SubscriptionNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges, count_offsets, intersect_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -37,7 +37,7 @@ _Snapshots = Mapping[int, Sequence[CursorSnapshot]]
 def read_position(
     *, name: TopicName, source: str, target: str, kind: SubscriptionType | None, subject: Subject
 ) -> CopiedPosition:
-    """Return the position of `source` for `target`. Pass the `kind` of a target that is yet to be created.
+    """Return the position of `source` for `target`. Without a `kind`, a new target has the source's.
 
     This can read messages, so hold no lock. Raises TopicNotFound, InvalidName, InvalidParameter,
     SubscriptionNotFound, SubscriptionForbidden, KeyRangesApart or PositionNotCopyable.
@@ -47,7 +47,11 @@ def read_position(
 
     record = access_subscription(name, source, subject)
     incarnation = record.incarnation
-    kind = kind or access_subscription(name, target, subject, incarnation=incarnation).type
+    if kind is None:
+        try:
+            kind = access_subscription(name, target, subject, incarnation=incarnation).type
+        except SubscriptionNotFound:
+            kind = record.type
 
     snapshots = get_storage().read_snapshot(incarnation=incarnation, subscription=source)
     # Without this, a source that has just been deleted would look as if it had read nothing.
@@ -58,7 +62,9 @@ def read_position(
         _remove_covered(record, snapshots, unacknowledged)
 
     _check_copyable(source, kind, snapshots, unacknowledged)
-    return CopiedPosition(source, incarnation, unacknowledged, _list_warnings(record, kind))
+    return CopiedPosition(
+        source, incarnation, unacknowledged, _list_warnings(record, kind), kind, record.roles
+    )
 
 
 def _join_key_ranges(source: SubscriptionRecord, snapshots: _Snapshots) -> dict[int, Ranges]:

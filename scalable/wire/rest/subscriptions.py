@@ -193,6 +193,14 @@ class KeyRangeStats(KeyRange):
     ancestorBacklog: int
 
 
+class NewSubscriptionPreview(TypedDict):
+    """The type and roles that a new subscription would get. Administrators can use it without a role."""
+
+    type: SubscriptionKind
+    roles: list[str]
+    warnings: list[str]
+
+
 class DisconnectPreview(TypedDict):
     """What disconnecting a consumer would do. Only a queue knows the consumer's `unackedMessages`."""
 

@@ -125,6 +125,7 @@ async def test_subscription_starts_and_resets_at_another_position(
     await page.get_by_role("button", name="Create subscription").first.click()
     await page.get_by_label("Name", exact=True).fill("green")
     await page.get_by_label("Start from").select_option("subscription")
+    await expect(page.get_by_role("dialog")).to_contain_text("green will be a stream subscription")
     await console.screenshot("create-at-position")
     await page.locator("dialog [type=submit]").click()
     await expect(page.locator("#subscription-header")).to_contain_text("green")

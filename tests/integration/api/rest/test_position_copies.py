@@ -7,7 +7,7 @@ import pytest
 
 from scalable.domain.access import Scope
 from scalable.metadata.topics import TopicRecord
-from scalable.models import AuditEvent
+from scalable.models import AuditEvent, Subscription
 from scalable.services import retention
 from scalable.services.access import grants
 from scalable.services.messages.publish import NewMessage, publish
@@ -221,3 +221,22 @@ def test_subscriptions_without_consumers_can_be_listed(rest, topic):
 
     page = rest.json("/admin/v2/scalable-subscriptions?withoutConsumers=true")
     assert [row["name"] for row in page["subscriptions"]] == ["green"]
+
+
+def test_new_subscription_takes_the_type_and_roles_of_its_source(rest, topic):
+    def describe(name):
+        record = Subscription.objects.get(name=name)
+        return record.type, record.roles
+
+    rest.call("PUT", f"{SUBSCRIPTIONS}/blue?type=QUEUE&role=app")
+    preview = rest.call("PUT", f"{SUBSCRIPTIONS}/other?positionOf=blue&type=STREAM&preview=true").json()
+    assert (preview["type"], preview["roles"]) == ("STREAM", ["app"])
+    assert "Unlike in a queue" in preview["warnings"][0]
+
+    rest.call("PUT", f"{SUBSCRIPTIONS}/green?positionOf=blue")
+    rest.call("PUT", f"{SUBSCRIPTIONS}/other?positionOf=blue&type=CHECKPOINT&role=job")
+    assert describe("green") == ("QUEUE", ["app"])
+
+    # A repeated request leaves an existing subscription alone.
+    assert rest.call("PUT", f"{SUBSCRIPTIONS}/other?positionOf=blue").status_code < 300
+    assert describe("other") == ("CHECKPOINT", ["job"])

@@ -57,6 +57,34 @@ const rolesField = {
   question: questionRoles,
 };
 
+/** @param {Record<string, any>} values @returns {Api.Request} */
+function createRequest({ name, type, exclusive, replicated, start, timestamp, positionOf, roles, preview }) {
+  return {
+    method: "PUT",
+    path: topic.subscriptionPath(name),
+    query: {
+      type,
+      exclusive,
+      replicated,
+      timestamp,
+      positionOf,
+      initialPosition: timestamp || positionOf ? null : start,
+      role: roles,
+      createOnly: true,
+      preview,
+    },
+  };
+}
+
+/** @param {string} name @param {Api.NewSubscriptionPreview} preview */
+function describeCopy(name, { type, roles, warnings }) {
+  const users = roles.length > 0 ? verbatim(roles.join(", ")) : "administrators only";
+  return [
+    h("p", {}, verbatim(name), ` will be a ${type.toLowerCase()} subscription for `, users, "."),
+    warnings.map((text) => banner({ tone: "warning", title: text })),
+  ];
+}
+
 /** @param {string[]} names The existing ones. The preview would treat a duplicate as a change. */
 export function openCreateSubscription(names) {
   const copy = positionOfChoice(names);
@@ -68,15 +96,21 @@ export function openCreateSubscription(names) {
   // Its backlog can exceed a quota at once. A list of changes can only start it at the earliest message.
   const harmful = new WeakSet();
   async function preview(values) {
-    const { name, type, start, roles } = values;
+    const { name, start } = values;
     if (start === "latest") return null;
+
+    /** @type {?Api.NewSubscriptionPreview} */
+    const copied = values.positionOf ? await api.send(createRequest({ ...values, preview: true })) : null;
+    const { type, roles } = copied ?? values;
+    const notes = copied && describeCopy(name, copied);
 
     const change = { target: topic.name, subscription: name, setting: "subscription", new: { type, roles } };
     const report = await previewChanges([change]);
-    if (!report.harmful) return null;
+    if (!report.harmful) return notes;
 
     harmful.add(values);
     return [
+      notes,
       changeList(report.changes),
       start !== "earliest" && h("p", {}, "This assumes the worst case, a start at the oldest message."),
     ];
@@ -98,8 +132,29 @@ export function openCreateSubscription(names) {
         errorCodes: ["invalid_name", "already_exists"],
       },
       {
+        name: "start",
+        label: "Start from",
+        type: "select",
+        options: {
+          earliest: "The oldest retained message",
+          latest: "The next new message",
+          time: "A date and time",
+          ...copy.starts,
+        },
+      },
+      timeField,
+      ...copy.fields,
+      {
+        name: "isAlike",
+        label: "Same type and roles",
+        type: "checkbox",
+        value: true,
+        when: ({ start }) => start === "subscription",
+      },
+      {
         name: "type",
         label: "Type",
+        when: ({ isAlike }) => !isAlike,
         type: "select",
         options: {
           STREAM: "Stream: in key order",
@@ -122,46 +177,19 @@ export function openCreateSubscription(names) {
         when: ({ type }) => isStoredHere() && type !== "CHECKPOINT",
       },
       {
-        name: "start",
-        label: "Start from",
-        type: "select",
-        options: {
-          earliest: "The oldest retained message",
-          latest: "The next new message",
-          time: "A date and time",
-          ...copy.starts,
-        },
-      },
-      timeField,
-      ...copy.fields,
-      {
         ...rolesField,
-        when: () => isStoredHere(),
+        when: ({ isAlike }) => isStoredHere() && !isAlike,
         help: can("admin")
           ? "Only these roles and administrators can use it. Name the role of the application that will consume it."
           : "The roles that can use it, besides you and the administrators.",
       },
     ],
-    request: ({ name, type, exclusive, replicated, start, timestamp, positionOf, roles }) => ({
-      method: "PUT",
-      path: topic.subscriptionPath(name),
-      query: {
-        type,
-        exclusive,
-        replicated,
-        timestamp,
-        positionOf,
-        initialPosition: timestamp || positionOf ? null : start,
-        role: roles,
-        createOnly: true,
-      },
-    }),
+    request: createRequest,
     cli: ({ name, type, exclusive, replicated, start, timestamp, positionOf, roles }) =>
       command(
         "create",
         name,
-        "--type",
-        type,
+        ...(type ? ["--type", type] : []),
         ...(positionOf ? ["--position-of", positionOf] : ["--from", timestamp ? isoTime(timestamp) : start]),
         ...(exclusive ? ["--exclusive"] : []),
         ...(replicated ? ["--replicated"] : []),
