@@ -148,6 +148,13 @@ class Scope:
         return self.tenant == SYSTEM_TENANT
 
     @property
+    def path(self) -> str:
+        """`tenant/namespace/topic`, or as much of it as the scope has. The installation's path is `/`."""
+        if self == INSTALLATION:
+            return "/"
+        return "/".join(filter(None, (self.tenant, self.namespace, self.topic)))
+
+    @property
     def enclosing(self) -> tuple[Scope, ...]:
         """The scopes whose grants apply to this one, from the tenant down to the scope itself."""
         parts = (self.tenant, self.namespace, self.topic)
@@ -159,6 +166,25 @@ INSTALLATION = Scope(SYSTEM_TENANT)
 
 Grants = Mapping[Scope, frozenset[Permission]]
 """A role's granted permissions by scope."""
+
+
+@dataclass(frozen=True, slots=True)
+class TemporaryGrant:
+    """Permissions that a role has until an end, in addition to its *standing* grant, which has no end."""
+
+    scope: Scope
+    role: str
+    actions: frozenset[Permission]
+    ends_at_ms: int
+
+
+def add_temporary(standing: Mapping[str, Grants], temporary: Collection[TemporaryGrant]) -> dict[str, Grants]:
+    """Return all grants by role."""
+    extended = {grant.role: dict(standing.get(grant.role, {})) for grant in temporary}
+    for grant in temporary:
+        scopes = extended[grant.role]
+        scopes[grant.scope] = scopes.get(grant.scope, frozenset()) | grant.actions
+    return {**standing, **extended}
 
 
 @dataclass(frozen=True, slots=True)

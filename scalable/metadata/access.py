@@ -20,6 +20,8 @@ from scalable.domain.access import (
     Permission,
     Scope,
     Subject,
+    TemporaryGrant,
+    add_temporary,
     index_worker_grants,
     user_role,
 )
@@ -27,6 +29,7 @@ from scalable.domain.errors import TenantNotFound, TokenNotFound, UserExists, Us
 from scalable.domain.identity import ExternalName, RoleMapping, is_external_user
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.tokens import TokenFilter, TokenRecord
+from scalable.metadata import temporary_grants
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.metadata.clock_steps import read_last_step
 from scalable.metadata.identity import IS_EXTERNAL_USER, read_mappings
@@ -149,6 +152,22 @@ class AccessRules:
     cutoffs: dict[str, float] = field(default_factory=dict, kw_only=True)
     """By a user's role, the Unix time up to which its tokens are invalid."""
     worker_grants: Mapping[Scope, Grants] = field(default_factory=dict, kw_only=True)
+    standing_grants: dict[str, Grants] = field(default_factory=dict, kw_only=True)
+    """`grants` without those in `temporary`."""
+    temporary: Sequence[TemporaryGrant] = field(default=(), kw_only=True)
+    valid_seconds: float | None = field(default=None, kw_only=True)
+    """How long after the snapshot the first temporary grant ends."""
+    has_ended_grants: bool = field(default=False, kw_only=True)
+    """Whether the database still has grants that the snapshot leaves out, because they have ended."""
+
+    def lasting_until(self, end_ms: int | None) -> AccessRules:
+        """Leave out the grants that end earlier. With None, leave out all that have an end."""
+        kept = [grant for grant in self.temporary if end_ms is not None and grant.ends_at_ms >= end_ms]
+        if len(kept) == len(self.temporary):
+            return self
+
+        grants = add_temporary(self.standing_grants, kept)
+        return replace(self, grants=grants, worker_grants=index_worker_grants(grants), temporary=kept)
 
     def grants_of(self, subject: Subject) -> Grants:
         """Return the combined grants of all the subject's roles."""
@@ -215,14 +234,22 @@ def read_rules() -> AccessRules:
             scopes = grants_by_role[role]
             scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Permission.ADMIN}
 
+    stored = temporary_grants.read_all()
+    remaining_seconds = {grant: seconds for grant, seconds in stored if seconds > 0}
+    grants = add_temporary(grants_by_role, remaining_seconds)
+
     inactive_usernames = User.objects.filter(is_active=False).values_list("username", flat=True)
     return AccessRules(
         version=version,
-        grants=dict(grants_by_role),
+        grants=grants,
+        standing_grants=dict(grants_by_role),
+        temporary=list(remaining_seconds),
+        valid_seconds=min(remaining_seconds.values(), default=None),
+        has_ended_grants=len(remaining_seconds) < len(stored),
         revoked=_revoked_token_ids(),
         inactive=frozenset(map(user_role, inactive_usernames)),
         mappings=read_mappings(),
-        worker_grants=index_worker_grants(grants_by_role),
+        worker_grants=index_worker_grants(grants),
         cutoffs={row.role: row.changed_at.timestamp() for row in TokenCutoff.objects.all()},
     )
 
@@ -336,11 +363,14 @@ def delete_grants_within(scope: Scope) -> bool:
     within = " AND ".join(f"{column} = %({column})s" for column in parts)
 
     # DELETE locks rows in an arbitrary order. Lock them by primary key first to avoid deadlocks.
-    if not prepared.execute(f"SELECT 1 FROM scalable_grant WHERE {within} ORDER BY id FOR UPDATE", parts):
-        return False
+    tables = ("scalable_temporarygrant", "scalable_grant")
+    locks = (f"ARRAY(SELECT id FROM {table} WHERE {within} ORDER BY id FOR UPDATE)" for table in tables)
+    (locked_ids,) = prepared.execute(f"SELECT {', '.join(locks)}", parts)
 
-    deleted, _ = Grant.objects.filter(**parts).delete()
-    return bool(deleted)
+    for table, ids in zip(tables, locked_ids, strict=True):
+        if ids:
+            prepared.execute(f"DELETE FROM {table} WHERE {within}", parts, prepare=False)
+    return any(locked_ids)
 
 
 def _filter_scope(scope: Scope) -> QuerySet[Grant]:

@@ -4,7 +4,15 @@ The database enforces the invariants of the segment DAG. Rules that Django canno
 are triggers, defined in `sql/triggers.sql`. Business logic is in `scalable.domain`.
 """
 
-from scalable.models.access import AccessStamp, Grant, LoginLink, ServiceToken, Tenant, TokenCutoff
+from scalable.models.access import (
+    AccessStamp,
+    Grant,
+    LoginLink,
+    ServiceToken,
+    TemporaryGrant,
+    Tenant,
+    TokenCutoff,
+)
 from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
@@ -144,6 +152,7 @@ __all__ = [
     "SubscriptionDelta",
     "SubscriptionReplication",
     "SubscriptionStats",
+    "TemporaryGrant",
     "Tenant",
     "TokenCutoff",
     "Topic",

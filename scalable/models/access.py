@@ -93,6 +93,32 @@ def read_actions(actions: list[str], exact_actions: list[str] | None) -> list[st
     return sorted(actions)
 
 
+class TemporaryGrant(models.Model):
+    """A role's permissions until `ends_at`, in addition to its `Grant` on the same scope.
+
+    It has its own table, so that nothing that copies grants, and no earlier version, can make it permanent.
+    """
+
+    tenant = models.CharField(max_length=255)
+    namespace = models.CharField(max_length=255, default="", blank=True)
+    topic = models.CharField(max_length=255, default="", blank=True)
+    role = models.CharField(max_length=255)
+    actions = ArrayField(models.CharField(max_length=16))
+    ends_at = models.DateTimeField()
+
+    class Meta:
+        constraints = [
+            models.UniqueConstraint(
+                F("tenant"),
+                MD5(Concat("namespace", Value("/"), "topic", Value("/"), "role")),
+                name="temporary_grant_unique",
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.role} until {self.ends_at.isoformat()}"
+
+
 class ServiceToken(models.Model):
     """Metadata of an issued or revoked token, identified by its `jti` claim. The token is not stored.
 

@@ -30,7 +30,7 @@ from scalable.node.coalescing import WriteBatcher
 from scalable.node.executor import Call
 from scalable.node.limits import ConnectionCounts, SegmentConnection
 from scalable.node.notifier import access_key, evictions_key, notifier
-from scalable.services.access import authorization, identity
+from scalable.services.access import authorization, grants, identity
 from scalable.services.access.authorization import rules
 from scalable.services.access.provider import WAIT_SECONDS, provider
 from scalable.services.subscriptions.roles import may_use
@@ -159,6 +159,9 @@ class ConnectionRegistry:
             for connection, login in logins.items():
                 self._check_login(connection, login, valid_logins.get(login.key))
 
+        if access_rules.has_ended_grants:
+            await call(grants.remove_ended)
+
     async def _check_rules(self, access_rules: AccessRules) -> None:
         connections = tuple(self._connections.items())
         for number, (connection, credentials) in enumerate(connections, start=1):
@@ -184,7 +187,7 @@ class ConnectionRegistry:
         for connection, path in paths.items():
             credentials = self._connections.get(connection)  # It may have closed during the query.
             roles = roles_by_path.get(path)
-            if not credentials or not roles:
+            if not credentials or roles is None:
                 continue
 
             if not may_use(credentials.subject, credentials.scope, roles, access_rules):

@@ -165,6 +165,7 @@ TENANT_SUBJECTS = frozenset(
 """The actions on these subjects have a target that starts with a tenant."""
 ALWAYS_ALLOWED = frozenset(
     {
+        "grant.end",
         "grant.remove",
         "namespace.delete",
         "namespace.limits",

@@ -116,7 +116,8 @@ class ProposedGrants:
 
     def __init__(self, grants_by_role: GrantsByRole) -> None:
         self._grants_by_role = grants_by_role
-        self._before = authorization.rules.refresh()
+        # What only a temporary grant would keep running stops a little later.
+        self._before = authorization.rules.refresh().lasting_until(None)
         self._after = _replace_grants(self._before, grants_by_role)
 
     def find_lost_uses(self, role: str) -> Uses:

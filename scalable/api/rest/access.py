@@ -6,7 +6,7 @@ from dataclasses import astuple
 from typing import Annotated, cast
 
 from django.conf import settings
-from msgspec import Meta, structs
+from msgspec import UNSET, Meta, UnsetType, structs
 
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import NAMESPACE, TENANT, TOPIC, CreateOnlyQuery, FilterText, PageQuery
@@ -19,6 +19,7 @@ from scalable.domain.access import (
     Permission,
     Scope,
     Subject,
+    TemporaryGrant,
     user_role,
 )
 from scalable.domain.errors import (
@@ -29,6 +30,7 @@ from scalable.domain.errors import (
     LimitExceeded,
     NamespaceDeleting,
     NamespaceNotFound,
+    PermissionTemporary,
     TenantNotFound,
     TenantProtected,
     TokenNotFound,
@@ -40,7 +42,7 @@ from scalable.domain.errors import (
     WeakPassword,
 )
 from scalable.domain.identity import is_external_user
-from scalable.domain.names import NamespaceName, TopicName, validate_part
+from scalable.domain.names import TOPIC_SCHEME, NamespaceName, TopicName, validate_part
 from scalable.domain.tokens import TokenFilter, TokenRecord, TokenSort, TokenStatus, UserChange
 from scalable.metadata.access import GrantRecord, UserRecord
 from scalable.services.access import grants, tokens, users
@@ -58,8 +60,10 @@ GRANT_ERRORS = (
     AccessQuotaExceeded,
     LimitExceeded,
     UpgradeIncomplete,
+    PermissionTemporary,
     *CONFLICTS,
 )
+MAX_GRANT_SECONDS = 366 * 24 * 3600
 MIN_TTL_SECONDS = 0.001
 MAX_TTL_SECONDS = 100 * 366 * 24 * 3600
 
@@ -85,29 +89,32 @@ def serialize_identity(subject: Subject, grants: Grants) -> rest.Identity:
         "superuser": subject.superuser,
         "readOnly": settings.SCALABLE_READ_ONLY,
         "binaryUrl": settings.SCALABLE_BINARY_TLS_URL or settings.SCALABLE_BINARY_URL or None,
-        "grants": [
-            {"scope": _serialize_scope(scope), "permissions": sorted(grants[scope])}
-            for scope in sorted(grants)
-        ],
+        "grants": [{"scope": scope.path, "permissions": sorted(grants[scope])} for scope in sorted(grants)],
     }
-
-
-def _serialize_scope(scope: Scope) -> str:
-    if scope == INSTALLATION:
-        return "/"
-    return "/".join(part for part in astuple(scope) if part)
 
 
 # Grants
 
 
 class GrantQuery(CreateOnlyQuery):
-    """With `createOnly`, the role must have no grant here. With `expected`, it must have those actions."""
+    """With `createOnly`, the role must have no grant here. With `expected`, it must have those actions.
+
+    With `ttlSeconds`, the grant is temporary. It replaces only the role's temporary grant here, to which the
+    conditions then refer, and leaves its standing grant alone.
+    """
 
     expected: list[str] = []
+    ttl_seconds: Annotated[int, Meta(ge=1, le=MAX_GRANT_SECONDS)] | UnsetType = UNSET
+
+
+class RevokeGrantQuery(Query):
+    """`temporary` revokes only the role's temporary grant, or if false only its standing one."""
+
+    temporary: bool | UnsetType = UNSET
 
 
 UNCONDITIONAL = GrantQuery()
+REVOKE_ALL = RevokeGrantQuery()
 
 
 @api.get("admin/v2/permissions", Permission.SUPERUSER)
@@ -119,7 +126,7 @@ def get_installation_permissions() -> Permissions:
 @api.post(
     "admin/v2/permissions/<str:role>",
     Permission.SUPERUSER,
-    errors=[AccessQuotaExceeded, *CONFLICTS],
+    errors=[AccessQuotaExceeded, UpgradeIncomplete, *CONFLICTS],
     audit="grant.set",
 )
 def grant_on_installation(
@@ -130,9 +137,9 @@ def grant_on_installation(
 
 
 @api.delete("admin/v2/permissions/<str:role>", Permission.SUPERUSER, audit="grant.remove")
-def revoke_on_installation(role: str, subject: Subject) -> None:
+def revoke_on_installation(role: str, subject: Subject, query: RevokeGrantQuery = REVOKE_ALL) -> None:
     """Revoke a role's permissions on the installation."""
-    _revoke(INSTALLATION, role, subject)
+    _revoke(INSTALLATION, role, query, subject)
 
 
 @api.get(
@@ -169,7 +176,19 @@ def grant_on_tenant(
 def _grant(scope: Scope, role: str, query: GrantQuery, actions: Actions, subject: Subject) -> None:
     grants.check_grantor(subject=subject, scope=scope, role=validate_part(role, "role"), actions=actions)
     expected = () if query.create_only else query.expected or None
-    grants.grant(scope=scope, role=role, actions=actions, actor=subject.role, expected=expected)
+
+    if query.ttl_seconds is UNSET:
+        grants.require_lasting_grantor(subject=subject, scope=scope, role=role, actions=actions)
+        grants.grant(scope=scope, role=role, actions=actions, actor=subject.role, expected=expected)
+    else:
+        grants.grant_temporarily(
+            scope=scope,
+            role=role,
+            actions=actions,
+            seconds=query.ttl_seconds,
+            subject=subject,
+            expected=expected,
+        )
 
 
 @api.delete(
@@ -180,13 +199,19 @@ def _grant(scope: Scope, role: str, query: GrantQuery, actions: Actions, subject
     audit="grant.remove",
     attached=True,
 )
-def revoke_on_tenant(tenant: str, role: str, subject: Subject) -> None:
+def revoke_on_tenant(tenant: str, role: str, subject: Subject, query: RevokeGrantQuery = REVOKE_ALL) -> None:
     """Revoke a role's permissions on a tenant."""
-    _revoke(Scope(tenant), role, subject)
+    _revoke(Scope(tenant), role, query, subject)
 
 
-def _revoke(scope: Scope, role: str, subject: Subject) -> None:
-    grants.revoke(scope=scope, role=validate_part(role, "role"), actor=subject.role)
+def _revoke(scope: Scope, role: str, query: RevokeGrantQuery, subject: Subject) -> None:
+    validate_part(role, "role")
+    if query.temporary is False:
+        grants.revoke(scope=scope, role=role, actor=subject.role)
+    else:
+        grants.revoke_temporary(
+            scope=scope, role=role, actor=subject.role, with_standing=query.temporary is UNSET
+        )
 
 
 @api.get(
@@ -224,9 +249,11 @@ def grant_on_namespace(
     audit="grant.remove",
     attached=True,
 )
-def revoke_on_namespace(namespace: NamespaceName, role: str, subject: Subject) -> None:
+def revoke_on_namespace(
+    namespace: NamespaceName, role: str, subject: Subject, query: RevokeGrantQuery = REVOKE_ALL
+) -> None:
     """Revoke a role's permissions on a namespace."""
-    _revoke(Scope(*astuple(namespace)), role, subject)
+    _revoke(Scope(*astuple(namespace)), role, query, subject)
 
 
 class TopicPermissionsQuery(Query):
@@ -271,9 +298,11 @@ def grant_on_topic(
     attached=True,
     needs_topics=True,
 )
-def revoke_on_topic(topic: TopicName, role: str, subject: Subject) -> None:
+def revoke_on_topic(
+    topic: TopicName, role: str, subject: Subject, query: RevokeGrantQuery = REVOKE_ALL
+) -> None:
     """Revoke a role's permissions on a topic."""
-    _revoke(Scope(*astuple(topic)), role, subject)
+    _revoke(Scope(*astuple(topic)), role, query, subject)
 
 
 class SearchGrantsQuery(PageQuery):
@@ -295,12 +324,41 @@ def search_grants(query: SearchGrantsQuery) -> rest.GrantPage:
     }
 
 
-def serialize_grant(grant: GrantRecord) -> rest.RoleGrant:
+def serialize_grant(grant: GrantRecord | TemporaryGrant) -> rest.RoleGrant:
     return {
         "role": grant.role,
-        "scope": _serialize_scope(grant.scope),
+        "scope": grant.scope.path,
         "actions": _serialize_actions(grant.actions),
     }
+
+
+class TemporaryGrantsQuery(SearchGrantsQuery):
+    """`scope` needs `admin` there, and selects the grants on it. A topic also has the inherited ones.
+
+    Without it, the list has the caller's own grants, and those on the scopes that the caller administers.
+    """
+
+    scope: FilterText = ""
+
+
+# The other lists leave these grants out, because a script that copies them would drop their ends.
+@api.get("admin/v2/temporary-grants", Permission.AUTHENTICATED)
+def list_temporary_grants(query: TemporaryGrantsQuery, subject: Subject) -> rest.TemporaryGrantPage:
+    """List the grants that have an end."""
+    path = query.scope.removeprefix(TOPIC_SCHEME)
+    scope = INSTALLATION if path == "/" else Scope(*path.split("/", 2))
+    matches = grants.list_temporary(subject=subject, scope=scope if path else None, search=query.search)
+
+    records = matches[query.offset : query.offset + query.fetch_limit]
+    return {
+        "grants": query.page(records, _serialize_temporary),
+        "nextOffset": query.next_offset(records),
+        "total": len(matches),
+    }
+
+
+def _serialize_temporary(grant: TemporaryGrant) -> rest.TemporaryGrant:
+    return {**serialize_grant(grant), "endsAtMs": grant.ends_at_ms}
 
 
 # Tokens

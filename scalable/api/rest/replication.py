@@ -1,5 +1,6 @@
 """Geo-replication: peers, rules, replicated subscriptions, and the endpoints that peers call."""
 
+from dataclasses import astuple
 from typing import Annotated
 
 import msgspec
@@ -18,7 +19,7 @@ from scalable.api.rest.common import (
 )
 from scalable.api.rest.router import Router
 from scalable.api.rest.segments import ReaderCheckpointBody, serialize_checkpoint
-from scalable.domain.access import Permission, Subject
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.capabilities import Capability
 from scalable.domain.errors import (
     AlreadyExists,
@@ -61,6 +62,7 @@ from scalable.metadata.replication import peers as peer_metadata
 from scalable.metadata.replication.links import LinkStatus, PeerStatus
 from scalable.metadata.replication.peers import PeerRecord
 from scalable.metadata.replication.rules import RuleRecord
+from scalable.services.access import authorization
 from scalable.services.replication import failover, inbound, peers, progress, rules, subscriptions, summaries
 from scalable.services.replication.remote import PeerConnection
 from scalable.services.subscriptions import lifecycle
@@ -266,9 +268,18 @@ class EnableReplicationBody(Body):
     namespace_too=True,
 )
 def enable_replication(
-    scope: SettingScope, peer: str, query: EnableReplicationQuery, body: EnableReplicationBody | None
+    scope: SettingScope,
+    peer: str,
+    query: EnableReplicationQuery,
+    body: EnableReplicationBody | None,
+    subject: Subject,
 ) -> rest.ReplicationPreview | None:
     """Replicate a topic to a peer, or change the backlog quota."""
+    # The peer keeps receiving the messages after the caller's grant has ended.
+    authorization.require_lasting(
+        subject=subject, permission=Permission.REPLICATE, scope=Scope(*astuple(scope))
+    )
+
     body = body or EnableReplicationBody()
     if query.preview:
         changes = rules.preview_enable(
@@ -366,8 +377,11 @@ class RebindSourceBody(Body):
 
 
 @api.put(SOURCE, Permission.ADMIN, audit="replication.rebind", namespace_too=True)
-def rebind_replication_source(scope: SettingScope, lineage: str, body: RebindSourceBody) -> None:
+def rebind_replication_source(
+    scope: SettingScope, lineage: str, body: RebindSourceBody, subject: Subject
+) -> None:
     """Choose the role that may write to a topic in the name of another installation."""
+    authorization.require_lasting(subject=subject, permission=Permission.ADMIN, scope=Scope(*astuple(scope)))
     inbound.rebind_source(scope=scope, lineage_id=validate_part(lineage, "lineage"), role=body.role)
 
 

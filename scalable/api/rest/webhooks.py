@@ -12,7 +12,7 @@ from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import NAMESPACE, TENANT, FilterText, PageQuery
 from scalable.api.rest.router import Accepted, Router
-from scalable.domain.access import Level, Permission, Subject
+from scalable.domain.access import Level, Permission, Scope, Subject
 from scalable.domain.diagnosis.problems import ProblemKind
 from scalable.domain.errors import (
     NamespaceNotFound,
@@ -23,7 +23,7 @@ from scalable.domain.errors import (
     WebhookOriginNotFound,
     WebhookOriginRefused,
 )
-from scalable.domain.webhooks import MAX_MUTE_SECONDS, Format
+from scalable.domain.webhooks import MAX_MUTE_SECONDS, Format, split_name
 from scalable.metadata.webhooks import DeliveryRecord, WebhookRecord
 from scalable.services.access import authorization
 from scalable.services.webhooks import lifecycle, origins
@@ -85,11 +85,23 @@ class CreateWebhookBody(Body):
     audit="webhook.create",
     replayable=False,
 )
-def create_webhook(webhook: str, body: CreateWebhookBody, request: Request) -> rest.WebhookSecret:
+def create_webhook(
+    webhook: str, body: CreateWebhookBody, request: Request, subject: Subject
+) -> rest.WebhookSecret:
     """Create a webhook, and get its signing secret."""
+    _require_lasting_admin(webhook, subject)
     console_url = body.console_url or request.build_absolute_uri(get_script_prefix())
     values = structs.asdict(body) | {"console_url": console_url}
     return {"name": webhook, "secret": lifecycle.create_webhook(name=webhook, **values)}
+
+
+def _require_lasting_admin(webhook: str, subject: Subject) -> None:
+    """A webhook keeps reporting to its receiver after the grant of its creator has ended."""
+    owner, _ = split_name(webhook)
+    if not subject.superuser:
+        authorization.require_lasting(
+            subject=subject, permission=Permission.ADMIN, scope=Scope(*owner.split("/"))
+        )
 
 
 class UpdateWebhookBody(Body):
@@ -103,8 +115,9 @@ class UpdateWebhookBody(Body):
 
 
 @api.post(WEBHOOK, Permission.SUPERUSER, errors=[WebhookNotFound, *SETTING_ERRORS], audit="webhook.update")
-def update_webhook(webhook: str, body: UpdateWebhookBody) -> None:
+def update_webhook(webhook: str, body: UpdateWebhookBody, subject: Subject) -> None:
     """Change a webhook's URL, format, scope or kinds."""
+    _require_lasting_admin(webhook, subject)
     lifecycle.update_webhook(name=webhook, **structs.asdict(body))
 
 
@@ -121,8 +134,9 @@ def delete_webhook(webhook: str) -> None:
     audit="webhook.rotate_secret",
     replayable=False,
 )
-def rotate_webhook_secret(webhook: str) -> rest.WebhookSecret:
+def rotate_webhook_secret(webhook: str, subject: Subject) -> rest.WebhookSecret:
     """Replace a webhook's signing secret."""
+    _require_lasting_admin(webhook, subject)
     return {"name": webhook, "secret": lifecycle.rotate_secret(name=webhook)}
 
 

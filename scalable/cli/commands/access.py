@@ -1,9 +1,10 @@
 """Commands for tenants, permissions, tokens, users and role mappings."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from math import ceil
 from typing import Any, TextIO, get_args
 
 import click
@@ -22,7 +23,8 @@ from scalable.cli.params import (
 from scalable.client import Admin
 from scalable.client.admin.access import Permissions
 from scalable.client.credentials import TokenFile, read_claims
-from scalable.domain.errors import ScalableError, TokenNotFound
+from scalable.domain import units
+from scalable.domain.errors import ScalableError, TokenNotFound, UnknownPath
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
 from scalable.wire import rest
@@ -129,7 +131,58 @@ def whoami(invocation: Invocation, admin: Admin) -> None:
 def find_permissions(invocation: Invocation, admin: Admin, search: str, limit: int | None) -> None:
     """Search the grants in all tenants (superusers only)."""
     rows = fetch_all(lambda size, offset: admin.search_grants(search, limit=size, offset=offset), limit)
-    invocation.output.rows(rows, ("role", "scope", "actions"), empty="No grants.")
+    _print_grants(invocation, rows, ("role", "scope", "actions"), _fetch_temporary(admin, search=search))
+
+
+@permissions.command("temporary")
+@click.argument("scope", type=SCOPE, required=False)
+@limit_option
+@with_admin
+def list_temporary(invocation: Invocation, admin: Admin, scope: Scope | None, limit: int | None) -> None:
+    """List the grants that have an end.
+
+    Without SCOPE, lists your own, and those on the scopes that you administer.
+    """
+    path = _to_path(scope or "")
+    grants = fetch_all(
+        lambda size, offset: admin.list_temporary_grants(path, limit=size, offset=offset), limit
+    )
+    if invocation.output.as_json:
+        invocation.output.document(grants)
+    else:
+        _print_grants(invocation, [], ("role", "scope", "actions"), grants)
+
+
+def _to_path(scope: Scope) -> str:
+    return scope if isinstance(scope, str) else scope.path
+
+
+def _fetch_temporary(admin: Admin, scope: Scope = "", *, search: str = "") -> list[rest.TemporaryGrant]:
+    def fetch_page(size: int, offset: int) -> list[rest.TemporaryGrant]:
+        return admin.list_temporary_grants(_to_path(scope), search=search, limit=size, offset=offset)
+
+    try:
+        return fetch_all(fetch_page, None)
+    except UnknownPath:  # A server of version 0.9 has no such grants.
+        return []
+
+
+def _print_grants(
+    invocation: Invocation,
+    standing: Sequence[Mapping[str, Any]],
+    columns: tuple[str, ...],
+    temporary: Sequence[rest.TemporaryGrant],
+) -> None:
+    """JSON has only the standing grants, because a script that copies them would drop the ends."""
+    if invocation.output.as_json or not temporary:
+        invocation.output.rows(
+            standing, columns, empty="No grants." if "scope" in columns else "No permissions."
+        )
+        return
+
+    rows = [{**grant, "ends": "never"} for grant in standing]
+    rows += [{**grant, "ends": format_timestamp(grant["endsAtMs"])} for grant in temporary]
+    invocation.output.rows(sorted(rows, key=lambda row: row["role"]), (*columns, "ends"))
 
 
 @permissions.command("list")
@@ -138,7 +191,8 @@ def find_permissions(invocation: Invocation, admin: Admin, search: str, limit: i
 def list_permissions(invocation: Invocation, admin: Admin, scope: Scope) -> None:
     """List the actions granted to each role.
 
-    For a topic, this includes grants inherited from its namespace and tenant.
+    For a topic, this includes grants inherited from its namespace and tenant. JSON output leaves out the
+    grants that have an end. For those, run `permissions temporary`.
     """
     granted = _granted(admin, scope)
     if invocation.output.as_json:
@@ -146,7 +200,7 @@ def list_permissions(invocation: Invocation, admin: Admin, scope: Scope) -> None
         return
 
     rows = [{"role": role, "actions": actions} for role, actions in granted.items()]
-    invocation.output.rows(rows, ("role", "actions"), empty="No permissions.")
+    _print_grants(invocation, rows, ("role", "actions"), _fetch_temporary(admin, scope))
 
 
 def _granted(admin: Admin, scope: Scope) -> Permissions:
@@ -163,6 +217,7 @@ def _granted(admin: Admin, scope: Scope) -> Permissions:
 @scope_argument
 @click.argument("role")
 @click.argument("actions", type=click.Choice(ACTIONS), nargs=-1, required=True)
+@click.option("--for", "seconds", type=DURATION, help="End the grant after this long, such as 1h.")
 @preview_grant_option
 @yes_option
 @with_admin
@@ -173,51 +228,75 @@ def grant_permissions(
     role: str,
     actions: tuple[Action, ...],
     *,
+    seconds: float | None,
     preview: bool,
     yes: bool,
 ) -> None:
     """Grant actions to a role.
 
-    Replaces the role's previous grant on SCOPE and applies to everything within SCOPE.
+    Replaces the role's previous grant on SCOPE and applies to everything within SCOPE. With --for, it
+    replaces only the role's previous temporary grant, and its standing grant stays.
     """
-    _announce_lost_uses(invocation, admin, scope, role, keep=actions, ask=not yes, preview=preview)
+    ttl_seconds = None if seconds is None else ceil(seconds)
+    if ttl_seconds is None:
+        _announce_lost_uses(invocation, admin, scope, role, keep=actions, ask=not yes, preview=preview)
+    else:
+        kept = ", ".join(_granted(admin, scope).get(role, ()))
+        if kept:
+            invocation.output.warn(f"{role} also has {kept} there without an end, and keeps that.")
+        if preview:
+            invocation.output.note("A temporary grant changes no standing grant.")
+            return
 
     if isinstance(scope, TopicName):
-        admin.grant_on_topic(scope, role, actions)
+        admin.grant_on_topic(scope, role, actions, ttl_seconds=ttl_seconds)
     elif isinstance(scope, NamespaceName):
-        admin.grant_on_namespace(str(scope), role, actions)
+        admin.grant_on_namespace(str(scope), role, actions, ttl_seconds=ttl_seconds)
     elif scope == INSTALLATION:
-        admin.grant_on_installation(role, actions)
+        admin.grant_on_installation(role, actions, ttl_seconds=ttl_seconds)
     else:
-        admin.grant_on_tenant(scope, role, actions)
+        admin.grant_on_tenant(scope, role, actions, ttl_seconds=ttl_seconds)
 
     message = f"Granted {', '.join(actions)} on {scope} to {role}"
+    if ttl_seconds is not None:
+        message += f" for {units.DURATION.format(ttl_seconds)}"
     invocation.output.done(message, scope=str(scope), role=role, actions=list(actions))
 
 
 @permissions.command("revoke")
 @scope_argument
 @click.argument("role")
+@click.option("--temporary/--standing", default=None, help="Revoke only this grant. By default, revoke both.")
 @preview_grant_option
 @yes_option
 @with_admin
 def revoke_permissions(
-    invocation: Invocation, admin: Admin, scope: Scope, role: str, preview: bool, yes: bool
+    invocation: Invocation,
+    admin: Admin,
+    scope: Scope,
+    role: str,
+    temporary: bool | None,
+    preview: bool,
+    yes: bool,
 ) -> None:
     """Revoke a role's grant on a scope.
 
     Grants on enclosing or nested scopes are not affected.
     """
-    _announce_lost_uses(invocation, admin, scope, role, keep=(), ask=not yes, preview=preview)
+    if not temporary:
+        _announce_lost_uses(invocation, admin, scope, role, keep=(), ask=not yes, preview=preview)
+    elif preview:
+        invocation.output.note("What needs the temporary grant would stop now, instead of at its end.")
+        return
 
     if isinstance(scope, TopicName):
-        admin.revoke_on_topic(scope, role)
+        admin.revoke_on_topic(scope, role, temporary=temporary)
     elif isinstance(scope, NamespaceName):
-        admin.revoke_on_namespace(str(scope), role)
+        admin.revoke_on_namespace(str(scope), role, temporary=temporary)
     elif scope == INSTALLATION:
-        admin.revoke_on_installation(role)
+        admin.revoke_on_installation(role, temporary=temporary)
     else:
-        admin.revoke_on_tenant(scope, role)
+        admin.revoke_on_tenant(scope, role, temporary=temporary)
     invocation.output.done(f"Revoked the grant of {role} on {scope}", scope=str(scope), role=role)
 
 
@@ -278,8 +357,7 @@ def _fetch_lost_uses(
 
     def fetch_page(size: int, offset: int) -> list[rest.GrantUse]:
         nonlocal is_complete
-        path = scope if isinstance(scope, str) else scope.path
-        page = admin.list_grant_uses(path, role, keep=keep, limit=size, offset=offset)
+        page = admin.list_grant_uses(_to_path(scope), role, keep=keep, limit=size, offset=offset)
         is_complete = page["complete"]
         return page["uses"]
 

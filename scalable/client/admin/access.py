@@ -44,17 +44,39 @@ class AccessAdmin(RestClient):
         params: Json = {"search": search, "limit": limit, "offset": offset}
         return page_items(self._json("GET", "/admin/v2/grants", params=params), "grants")
 
+    def list_temporary_grants(
+        self, scope: str = "", *, search: str = "", limit: int = 100, offset: int = 0
+    ) -> list[rest.TemporaryGrant]:
+        """Return the grants that have an end. The other lists of grants leave them out.
+
+        Args:
+            scope: A tenant, namespace or topic, or `/`. A topic also has the inherited grants. By default,
+                return the caller's own grants, and those on the scopes that it administers.
+            search: Filter by part of the role or the scope, ignoring case.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params: Json = {"scope": scope, "search": search, "limit": limit, "offset": offset}
+        return page_items(self._json("GET", "/admin/v2/temporary-grants", params=params), "grants")
+
     def get_installation_permissions(self) -> Permissions:
         """Return the actions granted on the installation, by role. Requires a superuser."""
         return self._object("GET", PERMISSIONS_PATH)
 
-    def grant_on_installation(self, role: str, actions: Collection[Action]) -> None:
+    def grant_on_installation(
+        self, role: str, actions: Collection[Action], *, ttl_seconds: int | None = None
+    ) -> None:
         """Like `grant_on_tenant`, for the installation. Its only action is `metrics`. Needs a superuser."""
-        self._call("POST", f"{PERMISSIONS_PATH}/{join_path(role)}", json=list(actions))
+        self._call(
+            "POST",
+            f"{PERMISSIONS_PATH}/{join_path(role)}",
+            params=_given(ttlSeconds=ttl_seconds),
+            json=list(actions),
+        )
 
-    def revoke_on_installation(self, role: str) -> None:
+    def revoke_on_installation(self, role: str, *, temporary: bool | None = None) -> None:
         """Remove a role's grant on the installation. Requires a superuser."""
-        self._call("DELETE", f"{PERMISSIONS_PATH}/{join_path(role)}")
+        self._call("DELETE", f"{PERMISSIONS_PATH}/{join_path(role)}", params=_given(temporary=temporary))
 
     def get_tenant_permissions(self, tenant: str) -> Permissions:
         """Return the actions granted on a tenant, by role.
@@ -64,40 +86,61 @@ class AccessAdmin(RestClient):
         """
         return self._object("GET", _tenant_path(tenant))
 
-    def grant_on_tenant(self, tenant: str, role: str, actions: Collection[Action]) -> None:
+    def grant_on_tenant(
+        self, tenant: str, role: str, actions: Collection[Action], *, ttl_seconds: int | None = None
+    ) -> None:
         """Grant actions on a tenant, replacing the role's previous grant.
 
         Args:
             tenant: The tenant name.
             role: A token's subject, or `user:NAME` for a user. It must not contain `*`.
             actions: The actions to allow.
+            ttl_seconds: End the grant after this long. It then replaces only the role's previous temporary
+                grant, and its standing grant stays.
 
         Raises:
             TenantNotFound: The tenant does not exist.
             TenantProtected: The tenant is built in and does not allow this change.
             AccessQuotaExceeded: The limit on grants has been reached.
+            PermissionTemporary: The caller's own permission ends earlier than this grant would.
         """
-        self._call("POST", _tenant_path(tenant, role), json=list(actions))
+        self._call(
+            "POST", _tenant_path(tenant, role), params=_given(ttlSeconds=ttl_seconds), json=list(actions)
+        )
 
-    def revoke_on_tenant(self, tenant: str, role: str) -> None:
-        """Remove a role's grant on a tenant.
+    def revoke_on_tenant(self, tenant: str, role: str, *, temporary: bool | None = None) -> None:
+        """Remove a role's standing and temporary grants on a tenant.
+
+        Args:
+            tenant: The tenant name.
+            role: The role.
+            temporary: True removes only the temporary grant, and False only the standing one.
 
         Raises:
             TenantNotFound: The tenant does not exist.
         """
-        self._call("DELETE", _tenant_path(tenant, role))
+        self._call("DELETE", _tenant_path(tenant, role), params=_given(temporary=temporary))
 
     def get_namespace_permissions(self, namespace: str) -> Permissions:
         """Return the actions granted on a namespace, by role."""
         return self._object("GET", namespace_path(namespace, "permissions"))
 
-    def grant_on_namespace(self, namespace: str, role: str, actions: Collection[Action]) -> None:
+    def grant_on_namespace(
+        self, namespace: str, role: str, actions: Collection[Action], *, ttl_seconds: int | None = None
+    ) -> None:
         """Like `grant_on_tenant`, for the namespace `tenant/namespace`."""
-        self._call("POST", namespace_path(namespace, "permissions", role), json=list(actions))
+        self._call(
+            "POST",
+            namespace_path(namespace, "permissions", role),
+            params=_given(ttlSeconds=ttl_seconds),
+            json=list(actions),
+        )
 
-    def revoke_on_namespace(self, namespace: str, role: str) -> None:
+    def revoke_on_namespace(self, namespace: str, role: str, *, temporary: bool | None = None) -> None:
         """Remove a role's grant on a namespace."""
-        self._call("DELETE", namespace_path(namespace, "permissions", role))
+        self._call(
+            "DELETE", namespace_path(namespace, "permissions", role), params=_given(temporary=temporary)
+        )
 
     def get_topic_permissions(self, topic: TopicName | str, *, inherited: bool = True) -> Permissions:
         """Return the actions granted on a topic, by role.
@@ -108,13 +151,25 @@ class AccessAdmin(RestClient):
         """
         return self._object("GET", topic_path(topic, "permissions"), params={"inherited": inherited})
 
-    def grant_on_topic(self, topic: TopicName | str, role: str, actions: Collection[Action]) -> None:
+    def grant_on_topic(
+        self,
+        topic: TopicName | str,
+        role: str,
+        actions: Collection[Action],
+        *,
+        ttl_seconds: int | None = None,
+    ) -> None:
         """Like `grant_on_tenant`, for a topic. Its namespace must exist, but the topic need not."""
-        self._call("POST", topic_path(topic, "permissions", role), json=list(actions))
+        self._call(
+            "POST",
+            topic_path(topic, "permissions", role),
+            params=_given(ttlSeconds=ttl_seconds),
+            json=list(actions),
+        )
 
-    def revoke_on_topic(self, topic: TopicName | str, role: str) -> None:
+    def revoke_on_topic(self, topic: TopicName | str, role: str, *, temporary: bool | None = None) -> None:
         """Remove a role's grant on a topic. Inherited grants remain."""
-        self._call("DELETE", topic_path(topic, "permissions", role))
+        self._call("DELETE", topic_path(topic, "permissions", role), params=_given(temporary=temporary))
 
     def list_grant_uses(
         self, scope: str, role: str, *, keep: Iterable[Action] = (), limit: int = 100, offset: int = 0
@@ -408,3 +463,7 @@ class UserAdmin(RestClient):
 
 def _user_path(username: str) -> str:
     return f"{USER_ROOT}/{join_path(username)}"
+
+
+def _given(**parameters: object) -> Json:
+    return {name: value for name, value in parameters.items() if value is not None}

@@ -251,6 +251,7 @@ class AsyncAdmin:
     list_tokens = _to_async(Admin.list_tokens)
     preview_token_revocation = _to_async(Admin.preview_token_revocation)
     revoke_token = _to_async(Admin.revoke_token)
+    list_temporary_grants = _to_async(Admin.list_temporary_grants)
     search_grants = _to_async(Admin.search_grants)
     list_users = _to_async(Admin.list_users)
     create_user = _to_async(Admin.create_user)

@@ -82,6 +82,7 @@ RESOURCE_ACTIONS = {
 }
 """The audit actions on a topic or namespace whose results a role with `lookup` there can read."""
 CLUSTER_ACTIONS = {
+    "grant.end": Action("Temporary grant ended", GRANT.may_cause),
     "grant.remove": Action("Grant removed", GRANT.may_cause),
     "grant.set": Action("Grant changed", GRANT.may_cause),
     "peer.delete": Action("Peer deleted", ("replication",)),

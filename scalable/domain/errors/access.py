@@ -48,6 +48,15 @@ class Forbidden(NotAllowed):
     permission: str
 
 
+class PermissionTemporary(Forbidden):
+    code = "permission_temporary"
+    message_template = (
+        "Role {role} has the {permission} permission only until {until}, and cannot give access beyond that."
+    )
+    hint_template = "Give a grant an earlier end. For lasting access, ask a role whose permission has no end."
+    until: str
+
+
 class SubscriptionForbidden(Forbidden):
     code = "subscription_forbidden"
     message_template = "Subscription {subscription} does not belong to role {role}."

@@ -181,6 +181,9 @@ FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 CREATE TRIGGER access_changed AFTER INSERT OR UPDATE OR DELETE ON scalable_grant
 FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 
+CREATE TRIGGER access_changed AFTER INSERT OR UPDATE OR DELETE ON scalable_temporarygrant
+FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
+
 CREATE TRIGGER access_changed AFTER INSERT OR UPDATE OR DELETE ON scalable_mappedrole
 FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 
@@ -373,3 +376,18 @@ $$;
 
 CREATE TRIGGER controllerlease_retired AFTER DELETE ON scalable_controllerlease
 REFERENCING OLD TABLE AS deleted FOR EACH STATEMENT EXECUTE FUNCTION scalable_controllerlease_retired();
+
+-- A clock that is set back must not extend a grant. Unlike a lease, a grant may end early but never late.
+-- A trigger moves the ends exactly once per step, whichever version of the server has recorded the step.
+CREATE FUNCTION scalable_move_grant_ends() RETURNS trigger
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM FROM scalable_temporarygrant ORDER BY id FOR UPDATE;
+    UPDATE scalable_temporarygrant
+       SET ends_at = ends_at - make_interval(secs => extract(epoch FROM NEW.set_back_from - NEW.set_back_to));
+    RETURN NULL;
+END
+$$;
+
+CREATE TRIGGER clock_set_back AFTER UPDATE OF set_back_to ON scalable_clock
+FOR EACH ROW WHEN (NEW.set_back_from > NEW.set_back_to) EXECUTE FUNCTION scalable_move_grant_ends();

@@ -20,10 +20,12 @@ from scalable.domain.access import (
     allowed,
     allowed_as_worker,
     find_username,
+    implied,
     reject_workers_role,
     validate_role,
 )
-from scalable.domain.errors import Forbidden, Unauthenticated
+from scalable.domain.errors import Forbidden, PermissionTemporary, Unauthenticated
+from scalable.domain.units import format_time
 from scalable.metadata import access
 from scalable.metadata.access import AccessRules
 from scalable.services.access import identity
@@ -46,6 +48,7 @@ class RuleCache:
     def clear(self) -> None:
         self._rules = AccessRules()
         self._read_at: float | None = None
+        self._grant_ends_at: float | None = None
 
         # The rules are stale while they have not seen every invalidation.
         self._invalidations = 0
@@ -58,6 +61,8 @@ class RuleCache:
     def fresh(self) -> AccessRules | None:
         """The cached rules, or None if they need a refresh. Never blocks."""
         if self._read_at is None or self._invalidations_seen != self._invalidations:
+            return None
+        if self._has_grant_ended():
             return None
         age_seconds = time.monotonic() - self._read_at
         return self._rules if age_seconds <= settings.SCALABLE_ACCESS_RESYNC_SECONDS else None
@@ -78,6 +83,11 @@ class RuleCache:
     def invalidate(self) -> None:
         """Mark the cached rules as stale."""
         self._invalidations += 1
+
+    def _has_grant_ended(self) -> bool:
+        """The end of a grant needs no event and no write, so that no failure can delay it."""
+        ends_at = self._grant_ends_at
+        return ends_at is not None and time.monotonic() >= ends_at
 
     def _load(self, *, accept_cached: bool) -> AccessRules:
         """Refresh under the lock and share a failure with all waiting threads.
@@ -105,8 +115,10 @@ class RuleCache:
         started_at = time.monotonic()
 
         version = access.read_rules_version()
-        if version is None or version != self._rules.version:
+        if version is None or version != self._rules.version or self._has_grant_ended():
             self._rules = access.read_rules()
+            valid_seconds = self._rules.valid_seconds
+            self._grant_ends_at = None if valid_seconds is None else started_at + valid_seconds
 
         self._read_at = started_at
         self._invalidations_seen = invalidations
@@ -238,6 +250,33 @@ def require(
     if known is None and needs_rules(subject, permission):
         return require(subject=subject, permission=permission, scope=scope, known=rules.refresh())
     raise Forbidden(role=subject.role, permission=permission.value)
+
+
+def require_lasting(
+    *, subject: Subject, permission: Permission, scope: Scope, until_ms: int | None = None
+) -> None:
+    """Require a permission that lasts for ever, or until `until_ms`. Call this before giving anyone access.
+
+    Raises PermissionTemporary or Forbidden.
+    """
+    if not needs_rules(subject, permission):
+        require(subject=subject, permission=permission, scope=scope)
+        return
+
+    known = rules.refresh()
+    lasting = known.lasting_until(until_ms)
+    if has_permission(subject=subject, permission=permission, scope=scope, known=lasting):
+        return
+
+    require(subject=subject, permission=permission, scope=scope, known=known)
+    own = [grant for grant in known.temporary if grant.role in subject.roles]
+    relevant = [grant for grant in own if grant.scope in scope.enclosing]
+    # There is none if the subject has the permission as one of a topic's workers.
+    end_ms = max(
+        (grant.ends_at_ms for grant in relevant if permission in implied(grant.actions)), default=None
+    )
+    until = "a grant ends" if end_ms is None else format_time(end_ms)
+    raise PermissionTemporary(role=subject.role, permission=permission.value, until=until)
 
 
 def check_current(*, subject: Subject, known: AccessRules) -> None:

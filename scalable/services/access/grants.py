@@ -12,6 +12,7 @@ from scalable.domain.access import (
     Permission,
     Scope,
     Subject,
+    TemporaryGrant,
     has_wildcard,
     implied,
     refuse_wildcard,
@@ -27,7 +28,8 @@ from scalable.domain.errors import (
     TenantProtected,
 )
 from scalable.domain.names import NamespaceName, validate_part
-from scalable.metadata import access, namespaces, topics
+from scalable.metadata import access, namespaces, temporary_grants, topics
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis.problems import filter_by_status
 from scalable.metadata.topics import Page, TopicFilter
 from scalable.services import audit, limits, versions
@@ -91,6 +93,21 @@ def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collect
         refuse_wildcard(role)
 
 
+def require_lasting_grantor(
+    *, subject: Subject, scope: Scope, role: str, actions: Collection[str], until_ms: int | None = None
+) -> None:
+    """Raise PermissionTemporary or Forbidden unless the subject's own right to grant lasts this long."""
+    if subject.superuser:
+        return
+
+    authorization.require_lasting(
+        subject=subject, permission=Permission.ADMIN, scope=scope, until_ms=until_ms
+    )
+    permission = Permission.REPLICATE
+    if permission in actions and permission not in access.grants_at(scope).get(role, ()):
+        authorization.require_lasting(subject=subject, permission=permission, scope=scope, until_ms=until_ms)
+
+
 def grant(
     *,
     scope: Scope,
@@ -109,10 +126,7 @@ def grant(
     Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, NamespaceDeleting,
     TenantProtected, AccessQuotaExceeded, LimitExceeded, AlreadyExists or ChangeConflict.
     """
-    permissions = _parse_actions(actions, scope)
-    _check_names(scope, role)
-    if scope.is_system and permissions != {Permission.METRICS}:
-        raise TenantProtected(tenant=scope.tenant)
+    permissions = _parse_grant(scope, role, actions)
 
     with transaction.atomic():
         _lock_scope(scope)
@@ -183,6 +197,14 @@ def _actions(permissions: Collection[Permission] | None) -> dict[str, list[str]]
     return {"actions": sorted(permission.value for permission in permissions)}
 
 
+def _parse_grant(scope: Scope, role: str, actions: Collection[str]) -> frozenset[Permission]:
+    permissions = _parse_actions(actions, scope)
+    _check_names(scope, role)
+    if scope.is_system and permissions != {Permission.METRICS}:
+        raise TenantProtected(tenant=scope.tenant)
+    return permissions
+
+
 def _check_names(scope: Scope, role: str) -> None:
     validate_role(role)
     for field, value in (("tenant", scope.tenant), ("namespace", scope.namespace), ("topic", scope.topic)):
@@ -210,7 +232,11 @@ def _lock_scope(scope: Scope) -> None:
 
 def _check_unchanged(scope: Scope, role: str, expected: Collection[str]) -> None:
     access.lock_role_grants(role)  # A revocation does not lock the scope.
-    present = sorted(access.grants_at(scope).get(role, ()))
+    _compare(role, access.grants_at(scope).get(role, ()), expected)
+
+
+def _compare(role: str, permissions: Collection[Permission], expected: Collection[str]) -> None:
+    present = sorted(permissions)
     if set(present) == set(expected):
         return
 
@@ -245,6 +271,126 @@ def _parse_actions(actions: Collection[str], scope: Scope) -> frozenset[Permissi
         problem = f"choose from {', '.join(sorted(grantable))}" if unknown else "specify at least one action"
         raise InvalidParameter(parameter="actions", value=unknown, problem=problem)
     return frozenset(map(Permission, actions))
+
+
+# Temporary grants
+#
+# Their audit events have actions of their own, because a topic's history offers to restore a `grant.set`.
+
+MAX_TEMPORARY_PER_NAMESPACE = 1_000
+ENDED_PER_TRANSACTION = 100
+END_ACTOR = "grant-end"
+
+
+def grant_temporarily(
+    *,
+    scope: Scope,
+    role: str,
+    actions: Collection[str],
+    seconds: float,
+    subject: Subject,
+    expected: Collection[str] | None = None,
+) -> None:
+    """Replace a role's temporary grant on a scope, to which `expected` also refers. A standing grant stays.
+
+    Raises UpgradeIncomplete, PermissionTemporary or an error of `grant`.
+    """
+    permissions = _parse_grant(scope, role, actions)
+    refuse_wildcard(role)
+    versions.require_upgraded("0.10.0", feature="A grant with an end")
+
+    now_ms = milliseconds(database_now())
+    wanted = TemporaryGrant(scope, role, permissions, now_ms + round(seconds * 1000))
+    require_lasting_grantor(
+        subject=subject, scope=scope, role=role, actions=actions, until_ms=wanted.ends_at_ms
+    )
+
+    with transaction.atomic():
+        _lock_scope(scope)
+        before = temporary_grants.lock(scope, role)
+        if before is None:
+            _check_temporary_quota(scope)
+        elif before.ends_at_ms <= now_ms:
+            end_temporary([before], actor=END_ACTOR)
+            before = None
+        if expected is not None:
+            _compare(role, before.actions if before else (), expected)
+
+        temporary_grants.put(wanted)
+        audit.record(
+            "grant.set_temporary",
+            _audit_target(scope, role),
+            actor=subject.role,
+            before=_describe_temporary(before) if before else None,
+            after=_describe_temporary(wanted),
+        )
+        authorization.publish_rules_change()
+
+
+@transaction.atomic
+def revoke_temporary(*, scope: Scope, role: str, actor: str, with_standing: bool) -> None:
+    """End a role's temporary grant on a scope, if it has one. Raises TenantNotFound or NamespaceNotFound."""
+    _check_exists(scope)
+    temporary = temporary_grants.lock(scope, role)
+    if with_standing:
+        remove(scope=scope, role=role, actor=actor)
+    if temporary:
+        end_temporary([temporary], actor=actor)
+
+
+@transaction.atomic
+def remove_ended() -> None:
+    """Remove and audit a page of the grants that have ended. Every node may call this at once."""
+    end_temporary(temporary_grants.lock_ended(limit=ENDED_PER_TRANSACTION), actor=END_ACTOR)
+
+
+def end_temporary(locked: Collection[TemporaryGrant], *, actor: str) -> None:
+    if not locked:
+        return
+
+    temporary_grants.delete(locked)
+    for ended in locked:
+        target = _audit_target(ended.scope, ended.role)
+        audit.record("grant.end", target, actor=actor, before=_describe_temporary(ended))
+    authorization.publish_rules_change()
+
+
+def list_temporary(*, subject: Subject, scope: Scope | None, search: str) -> list[TemporaryGrant]:
+    """Return the grants in force on a scope, for a topic also the inherited ones. Raises Forbidden.
+
+    Without a scope, return the subject's own, and those on the scopes that it administers.
+    """
+    known = rules.refresh()
+
+    def is_listed(grant: TemporaryGrant) -> bool:
+        if scope is not None:
+            return grant.scope in (scope.enclosing if scope.topic else [scope])
+        if subject.superuser or grant.role in subject.roles:
+            return True
+        return authorization.has_permission(
+            subject=subject, permission=Permission.ADMIN, scope=grant.scope, known=known
+        )
+
+    if scope is not None and not subject.superuser:
+        authorization.require(subject=subject, permission=Permission.ADMIN, scope=scope, known=known)
+
+    text = search.lower()
+    listed = filter(is_listed, known.temporary)
+    return [grant for grant in listed if text in grant.role.lower() or text in grant.scope.path.lower()]
+
+
+def _check_temporary_quota(scope: Scope) -> None:
+    limits_and_counts = {
+        "temporary grants per namespace": (MAX_TEMPORARY_PER_NAMESPACE, temporary_grants.count(beside=scope)),
+        "temporary grants": (settings.SCALABLE_MAX_GRANTS, temporary_grants.count()),
+    }
+    for kind, (limit, count) in limits_and_counts.items():
+        if count >= limit:
+            raise AccessQuotaExceeded(kind=kind, limit=limit)
+
+
+def _describe_temporary(grant: TemporaryGrant) -> dict[str, object]:
+    return {"actions": sorted(map(str, grant.actions)), "endsAtMs": grant.ends_at_ms}
 
 
 # What a caller can see

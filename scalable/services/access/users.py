@@ -25,7 +25,7 @@ from scalable.domain.errors import (
 from scalable.domain.identity import MAX_USERNAME_LENGTH, is_external_user
 from scalable.domain.names import validate_part
 from scalable.domain.tokens import TokenRecord, UserChange
-from scalable.metadata import access, idempotency, identity, subscriptions
+from scalable.metadata import access, idempotency, identity, subscriptions, temporary_grants
 from scalable.metadata.access import UserRecord
 from scalable.services import audit
 from scalable.services.access import authorization, grants, tenants, tokens
@@ -232,6 +232,7 @@ def delete_role(*, role: str, actor: str) -> None:
         # another row after that can deadlock.
         locked_tenants = access.lock_tenants_for_role(role)
         owned_subscriptions = subscriptions.lock_for_role(role)
+        temporary = temporary_grants.lock_of_role(role)
         granted_scopes = access.lock_role_grants(role)
         ending_tokens = _lock_ending_tokens(role, loses_own=True, keep_issued=False)
 
@@ -241,6 +242,7 @@ def delete_role(*, role: str, actor: str) -> None:
                 tenants.update_tenant(tenant=tenant.name, admin_roles=admin_roles, actor=actor)
         for scope in granted_scopes:
             grants.remove(scope=scope, role=role, actor=actor)
+        grants.end_temporary(temporary, actor=actor)
 
         for subscription in owned_subscriptions:
             roles = sorted(set(subscription.roles) - {role})

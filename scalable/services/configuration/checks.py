@@ -74,6 +74,9 @@ def check(
 
     if change.setting.permission is Permission.SUPERUSER:
         authorization.require(subject=subject, permission=Permission.SUPERUSER)
+    if change.setting is VISIBLE_FIELDS and not is_observer:  # It is what a grant of inspect gives.
+        scope = Scope(*astuple(change.scope))
+        authorization.require_lasting(subject=subject, permission=Permission.ADMIN, scope=scope)
     if is_pulsar_policy(change.scope, change.setting):
         if not is_observer:
             authorize_change(change.scope, subject)
@@ -90,7 +93,8 @@ def _check_value(
     value = after.get(change.address)
 
     if change.role is not None:
-        grants.check_grantor(subject=subject, scope=Scope(*astuple(scope)), role=change.role, actions=value)
+        for check_grant in (grants.check_grantor, grants.require_lasting_grantor):
+            check_grant(subject=subject, scope=Scope(*astuple(scope)), role=change.role, actions=value)
     elif change.setting is NEW_TOPIC and limited:
         # The limit on segments depends on the namespace's policy, which the list may change.
         limits.check_new_topic(change.topic, segments=1, properties=value["properties"])
@@ -122,14 +126,15 @@ def _check_subscription(
     if not after.get(address):
         raise SubscriptionNotFound(subscription=name)
 
+    present_roles = before.get(Address(change.scope, ROLES, name)) or ()
     if before.get(address):
-        roles.require(subject, change.topic, name, before.get(Address(change.scope, ROLES, name)) or ())
+        roles.require(subject, change.topic, name, present_roles)
 
     wanted = change.new if change.is_creation else {change.setting.name: change.new}
     if change.is_creation:
         roles.choose(subject, change.topic, name, wanted["roles"], joining=False)
     elif change.setting is ROLES:
-        roles.check_replacement(subject, change.topic, change.new)
+        roles.check_replacement(subject, change.topic, present_roles, change.new)
 
     kind = after.get(address)["type"]
     required_kind = wanted.get("type", kind)

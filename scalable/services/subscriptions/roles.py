@@ -69,6 +69,10 @@ def choose(
     # A redrive reads dead letters through such a subscription. Its consumer could make the redrive skip some.
     if subscription.startswith(REDRIVE_PREFIX) and not is_admin:
         raise SubscriptionForbidden(role=subject.role, subscription=subscription)
+    if subscription.startswith(REDRIVE_PREFIX) and (roles or joining):
+        authorization.require_lasting(
+            subject=subject, permission=Permission.ADMIN, scope=Scope(*astuple(name))
+        )
     return _parse(roles if is_admin and not joining else [subject.role, *roles])
 
 
@@ -80,7 +84,7 @@ def assign(
     Raises InvalidName or InvalidParameter.
     """
     new_roles = _parse(roles)
-    check_replacement(subject, name, new_roles)
+    check_replacement(subject, name, locked.roles, new_roles)
 
     if new_roles == locked.roles:
         return locked
@@ -89,14 +93,21 @@ def assign(
     return updated
 
 
-def check_replacement(subject: Subject | None, name: TopicName, new_roles: Collection[str]) -> None:
-    """Raise InvalidParameter unless the subject may give its subscription to exactly these roles."""
+def check_replacement(
+    subject: Subject | None, name: TopicName, old_roles: Collection[str], new_roles: Collection[str]
+) -> None:
+    """Raise InvalidParameter or PermissionTemporary unless the subject may replace the roles like this."""
     if not new_roles:
         raise InvalidParameter(parameter="roles", value=[], problem="specify at least one role")
     # Otherwise a role could acknowledge messages and then pass the subscription off as another role's.
     if subject is not None and not _may_use(subject, name, new_roles):
         problem = f"only an administrator or another of its roles can remove {subject.role}"
         raise InvalidParameter(parameter="roles", value=list(new_roles), problem=problem)
+
+    # A subscription's roles have no end.
+    if subject is not None and not set(new_roles) <= set(old_roles):
+        permission = Permission.CONSUME if is_among(subject, old_roles) else Permission.ADMIN
+        authorization.require_lasting(subject=subject, permission=permission, scope=Scope(*astuple(name)))
 
 
 def _may_use(subject: Subject, name: TopicName, roles: Collection[str]) -> bool:

@@ -28,6 +28,19 @@ class GrantPage(Page):
     total: int
 
 
+class TemporaryGrant(RoleGrant):
+    """Permissions that a role has until `endsAtMs`, in addition to its standing grant on the scope."""
+
+    endsAtMs: int
+
+
+class TemporaryGrantPage(Page):
+    """A page of the temporary grants in force, ordered by role and scope."""
+
+    grants: list[TemporaryGrant]
+    total: int
+
+
 class IssuedToken(TypedDict):
     """A new token. The server cannot show it again."""
 

@@ -288,6 +288,7 @@ CALLS: dict[str, Call] = {
     "getTopicPermissions": lambda admin: admin.get_topic_permissions(TOPIC),
     "grantOnTopic": lambda admin: admin.grant_on_topic(TOPIC, "r", ["lookup"]),
     "revokeOnTopic": lambda admin: admin.revoke_on_topic(TOPIC, "r"),
+    "listTemporaryGrants": lambda admin: admin.list_temporary_grants(),
     "searchGrants": lambda admin: admin.search_grants("r"),
     "changePassword": lambda admin: admin.change_password("old", "new"),
     "listRoleMappings": lambda admin: admin.list_role_mappings("ops"),

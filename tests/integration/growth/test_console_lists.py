@@ -25,6 +25,7 @@ LISTS = {
     "/admin/v2/scalable-failover": "topics",
     "/admin/v2/scalable-writers": "writers",
     "/admin/v2/scalable-grant-uses?scope=public&role=app": "uses",
+    "/admin/v2/temporary-grants": "grants",
     "/admin/v2/scalable-cluster/moves": "moves",
     PROBLEMS: "problems",
     f"{PROBLEMS}/history": "problems",
@@ -61,6 +62,7 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
             rest.call("POST", f"{ROOT}/{topic}/retentionPolicy", {"retentionSeconds": 60})
             Rest("app").call("POST", f"{ROOT}/{topic}/messages", {"value": "v"})
             dependents.writes.store()
+            rest.call("POST", f"{ROOT}/{topic}/permissions/visitor?ttlSeconds=3600", ["read"])
             row = Topic.objects.get(name=f"t{number}")
             ReplicationSource.objects.create(topic=row, lineage_id="east")
             moves.insert(row.pk, term=2, source_url="a", target_url="b", reason=MoveReason.SHED, detail="")

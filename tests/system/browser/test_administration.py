@@ -327,7 +327,7 @@ async def test_edits_conflict_and_harm_needs_the_full_name(console: Console) -> 
     await click(page, "Revoke")
     await expect(dialog).to_contain_text("Stops billing from consuming invoicing")
     await submit(page, confirmation="public/default/orders")
-    await expect(page.get_by_text("No grants on this topic")).to_be_visible()
+    await expect(page.get_by_text("No standing grants on this topic")).to_be_visible()
 
 
 @pytest.mark.nightly

@@ -50,3 +50,29 @@ async def test_idle_topic_shows_its_owner_in_a_named_installation(console, proce
     await console.open("/topics/public/default/orders/settings?action=delete")
     await expect(page.locator("dialog .installation")).to_be_visible()
     await console.screenshot("on-call-delete")
+
+
+async def test_grant_with_an_end_is_listed_beside_the_standing_one(console):
+    page = console.page
+    console.call("PUT", ORDERS)
+    console.call("POST", f"{ORDERS}/permissions/support", ["lookup"])
+
+    await console.open_topic("orders", "settings")
+    await page.get_by_role("button", name="Add grant").click()
+    await page.get_by_label("Role", exact=True).fill("support")
+    await page.get_by_label("read", exact=True).check()
+    await page.get_by_label("Ends after").fill("1 h")
+    await expect(page.get_by_role("dialog")).to_contain_text("also has lookup there without an end")
+    await console.screenshot("temporary-grant-dialog")
+    await page.locator("dialog [type=submit]").click()
+    await expect(page.locator("#temporary-grants")).to_contain_text("support")
+    await page.locator("#temporary-grants").scroll_into_view_if_needed()
+    await console.screenshot("temporary-grant-topic")
+
+    await console.open("/access?tab=grants")
+    await expect(page.locator("#temporary-grants")).to_contain_text("support")
+    await console.screenshot("temporary-grant-list")
+    await page.get_by_role("button", name="End now").click()
+    await page.locator("dialog [type=submit]").click()
+    await expect(page.locator("#temporary-grants")).to_be_hidden()
+    assert console.call("GET", f"{ORDERS}/permissions") == {"support": ["lookup"]}

@@ -1,16 +1,19 @@
-/** Show and change grants. A grant is `{role, scope, actions}`. */
+/** Show and change grants. A grant is `{role, scope, actions}`, and a temporary one also has `endsAtMs`. */
 
 import {
+  actionDialog,
   api,
   button,
   byId,
   can,
   emptyState,
+  format,
   h,
   localTable,
   parseName,
   pill,
   poll,
+  remoteTable,
   render,
   verbatim,
 } from "../kit/index.js";
@@ -18,6 +21,7 @@ import { reviewDialog } from "./change_list.js";
 import { findGrantEffects } from "./dependents.js";
 import { questionRoles } from "./role_questions.js";
 import { INSTALLATION, parseScope, resolveScope, scopeLevel, scopePath, suggestScopes } from "./scopes.js";
+import { DURATION } from "./units.js";
 
 export const ROLE_FIELD = {
   name: "role",
@@ -55,9 +59,9 @@ export const grantButtons = (grant) => [
 
 /**
  * Open the grant dialog. A role or scope that is passed cannot be changed.
- * @param {{role?: string, scope?: string, actions?: string[]}} [grant]
+ * @param {{role?: string, scope?: string, actions?: string[], endsAtMs?: number}} [grant]
  */
-export function openGrant({ role, scope, actions = [] } = {}) {
+export function openGrant({ role, scope, actions = [], endsAtMs } = {}) {
   const dialog = reviewDialog({
     title: "Grant permissions",
     description: "A grant applies to everything in its scope.",
@@ -101,21 +105,51 @@ export function openGrant({ role, scope, actions = [] } = {}) {
         },
         help: "Lookup shows topics and their stats, but no messages. Inspect adds their visible fields. Read adds whole messages, and changes nothing. Consume adds subscriptions of the role's own. Admin allows everything except replication.",
       },
+      {
+        name: "ttlSeconds",
+        label: "Ends after",
+        required: Boolean(endsAtMs),
+        placeholder: endsAtMs ? "1 h" : "Never",
+        suggestions: ["15 min", "1 h", "8 h", "1 d", "7 d"],
+        parse: (text) => (text ? Math.ceil(DURATION.parse(text)) : undefined),
+        formatLimit: DURATION.format,
+        help: "Counted from now. A temporary grant adds to the role's standing grant, which stays.",
+        errorCodes: ["permission_temporary"],
+        // Otherwise an end would look as if it applied to the standing grant.
+        when: () => actions.length === 0 || Boolean(endsAtMs),
+      },
     ],
-    review: (grant) => reviewGrant(grant, actions),
+    review: (grant) => (grant.ttlSeconds ? reviewTemporary(grant, actions) : reviewGrant(grant, actions)),
     request: (grant) => grantRequest(grant, actions),
-    cli: (grant) => ["permissions", "grant", grant.scope, grant.role, ...grant.actions],
+    cli: (grant) => [
+      ...["permissions", "grant", grant.scope, grant.role, ...grant.actions],
+      ...(grant.ttlSeconds ? ["--for", `${grant.ttlSeconds}s`] : []),
+    ],
     successMessage: "Granted the permissions.",
   });
   if (!scope) suggestScopes(dialog.querySelector("[name=scope]"));
   dialog.querySelector("input:not([readonly])").focus();
 }
 
+const describe = (names) => names.toSorted().join(", ") || "none";
+
+/** @param {Api.RoleGrant & {ttlSeconds: number}} grant @param {string[]} shown */
+async function reviewTemporary({ role, scope, actions, ttlSeconds }, shown) {
+  const kept = (await readDirectGrants(scope)).get(role);
+  const description = kept && `${role} also has ${describe(kept)} there without an end, and keeps that`;
+  return {
+    change: { target: scope, role },
+    label: "Temporary grant",
+    oldText: describe(shown),
+    newText: `${describe(actions)} for ${DURATION.format(ttlSeconds)}`,
+    effects: kept ? [{ kind: "keeps_override", harmful: false, description }] : [],
+  };
+}
+
 /** @param {Api.RoleGrant} grant @param {string[]} shown */
 async function reviewGrant(grant, shown) {
   const { role, scope, actions } = grant;
   const takesAway = shown.some((action) => !actions.some((kept) => kept === action));
-  const describe = (names) => names.toSorted().join(", ") || "none";
   return {
     change: { target: scope, role },
     label: "Grant",
@@ -126,8 +160,8 @@ async function reviewGrant(grant, shown) {
 }
 
 /** The request fails if the role's grant is no longer the one that was `shown`. @returns {Api.Request} */
-function grantRequest({ role, scope, actions }, shown) {
-  const query = shown.length > 0 ? { expected: shown } : { createOnly: true };
+function grantRequest({ role, scope, actions, ttlSeconds }, shown) {
+  const query = { ttlSeconds, ...(shown.length > 0 ? { expected: shown } : { createOnly: true }) };
   return { method: "POST", path: scopePath(scope, "permissions", role), query, body: actions };
 }
 
@@ -147,7 +181,7 @@ function openRevoke({ role, scope, actions }) {
   reviewDialog({
     title: "Revoke grant",
     danger: true,
-    description: `Role ${role} loses its grant on ${scope}. The server closes the connections that depend on it. Other grants still apply.`,
+    description: `Role ${role} loses its grant on ${scope}, and any temporary one there. The server closes the connections that depend on it. Other grants still apply.`,
     review: () => reviewGrant({ role, scope, actions: [] }, actions),
     request: () => ({ method: "DELETE", path: scopePath(scope, "permissions", role) }),
     cli: () => ["permissions", "revoke", scope, role],
@@ -160,6 +194,69 @@ function describeAdmins(tenant, adminRoles) {
   if (adminRoles?.length === 0) return "Superusers need no grant.";
   const names = adminRoles ? [": ", verbatim(adminRoles.join(", "))] : null;
   return ["Superusers need no grant, and neither do the admin roles of ", verbatim(tenant), names, "."];
+}
+
+/** @param {Api.TemporaryGrant} grant */
+function openEnd({ role, scope, actions }) {
+  actionDialog({
+    title: "End grant now",
+    danger: true,
+    description: `Role ${role} loses its temporary grant of ${describe(actions)} on ${scope}. The server closes the connections that depend on it. Other grants still apply.`,
+    request: () => ({
+      method: "DELETE",
+      path: scopePath(scope, "permissions", role),
+      query: { temporary: true },
+    }),
+    cli: () => ["permissions", "revoke", scope, role, "--temporary"],
+    successMessage: "Ended the grant.",
+  });
+}
+
+/**
+ * List the temporary grants in an element, which is hidden while there are none.
+ * @param {HTMLElement} element @param {() => {scope?: string, search?: ?string}} filter
+ */
+export function showTemporaryGrants(element, filter) {
+  const table = h("div", { class: "stacked" });
+  element.append(h("h3", {}, "Temporary grants"), table);
+
+  /** @param {Api.TemporaryGrant} grant */
+  const buttons = (grant) => [
+    button("Edit", { permission: "admin", scope: grant.scope, onclick: () => openGrant(grant) }),
+    " ",
+    button("End now", {
+      variant: "danger",
+      permission: "admin",
+      scope: grant.scope,
+      onclick: () => openEnd(grant),
+    }),
+  ];
+  remoteTable(table, {
+    async load(query) {
+      try {
+        const page = await api.get("temporary-grants", { ...filter(), ...query });
+        element.hidden = page.total === 0;
+        return { ...page, rows: page.grants };
+      } catch (error) {
+        element.hidden = false;
+        throw error;
+      }
+    },
+    label: "Temporary grants",
+    prefix: "temporary-",
+    pageSize: 10,
+    dependsOn: ["search"],
+    key: ({ role, scope }) => `${role}/${scope}`,
+    /** @type {import("../kit/table.js").Column<Api.TemporaryGrant>[]} */
+    columns: [
+      { label: "Role", cell: ({ role }) => role },
+      { label: "Scope", cell: ({ scope }) => scope },
+      { label: "Permissions", cell: ({ actions }) => actionPills(actions) },
+      { label: "Ends", cell: ({ endsAtMs }) => format.dateTime(endsAtMs) },
+      { label: "Actions", numeric: true, cell: buttons },
+    ],
+    empty: () => null,
+  });
 }
 
 /**
@@ -191,7 +288,7 @@ export function showPermissions(scope) {
     empty: () =>
       emptyState({
         icon: "key-round",
-        title: `No grants on this ${scopeLevel(scope)}`,
+        title: `No standing grants on this ${scopeLevel(scope)}`,
         text: "Add a grant to give a user or an application access.",
       }),
   });
@@ -218,4 +315,5 @@ export function showPermissions(scope) {
     button("Add grant", { icon: "plus", permission: "admin", scope, onclick: () => openGrant({ scope }) }),
   );
   poll({ element, load, show: table.update, intervalMs: 30_000 });
+  showTemporaryGrants(byId("temporary-grants"), () => ({ scope }));
 }

@@ -1,6 +1,6 @@
 /** Users, grants, tokens and role mappings, each on its own tab. */
 
-import { actionPills, grantButtons, openGrant } from "../admin/grants.js";
+import { actionPills, grantButtons, openGrant, showTemporaryGrants } from "../admin/grants.js";
 import { openSetMapping, showMappings } from "../admin/mappings.js";
 import { scopeLevel, scopeUrl } from "../admin/scopes.js";
 import { openCreateToken, showTokens } from "../admin/tokens.js";
@@ -73,6 +73,7 @@ function tenantAdminsNotice(admins) {
 function showGrants(element) {
   const notice = h("div", { class: "notice" });
   element.before(notice);
+  showTemporaryGrants(byId("temporary-grants"), () => ({ search: params.get("search") }));
   remoteTable(element, {
     label: "Grants",
     key: ({ role, scope }) => `${role}/${scope}`,
@@ -93,7 +94,7 @@ function showGrants(element) {
     empty: () =>
       emptyState({
         icon: "key-round",
-        title: params.get("search") ? "No grants match this filter" : "No grants yet",
+        title: params.get("search") ? "No standing grants match this filter" : "No standing grants yet",
         text: "Add a grant to give a user or an application access.",
       }),
   });
