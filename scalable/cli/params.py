@@ -134,6 +134,17 @@ class ScopeType(click.ParamType["TopicName | NamespaceName | str"]):
             self.fail(error.reason, param, ctx)
 
 
+class ReportTargetType(ScopeType):
+    """A date in this place is a slip. A topic with such a name needs its full name."""
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> TopicName | NamespaceName | str:
+        if isinstance(value, str) and re.fullmatch(r"[0-9]{4}-[0-9]{2}-[0-9]{2}", value):
+            self.fail(f"{value} is a date. Pass it as --day {value}.", param, ctx)
+        return super().convert(value, param, ctx)
+
+
 class PairType(click.ParamType[tuple[str, str]]):
     """`key=value`, split at the first `=`."""
 
@@ -252,6 +263,7 @@ TOPIC_OR_SEGMENT = TopicOrSegmentType()
 NAMESPACE = NamespaceType()
 SCOPE = ScopeType(tenants=True)
 TARGET = ScopeType(tenants=False)
+REPORT_TARGET = ReportTargetType(tenants=False)
 PAIR = PairType()
 MESSAGE_ID = MessageIdType()
 DURATION = DurationType()

@@ -8,7 +8,7 @@ import click
 from scalable.cli.commands import capacity
 from scalable.cli.commands.diagnosis.problems import select_topics
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
-from scalable.cli.params import DAY, TARGET, Target, limit_option
+from scalable.cli.params import DAY, REPORT_TARGET, Target, limit_option
 from scalable.client import Admin
 from scalable.domain.reports.daily import MAX_PAGE_SIZE, Order
 from scalable.wire import rest
@@ -24,7 +24,7 @@ REASONS = {
     "time_limit": "the job had no time left to replay it",
 }
 
-optional_target = click.argument("target", type=TARGET, required=False)
+optional_target = click.argument("target", type=REPORT_TARGET, required=False)
 day_option = click.option("--day", type=DAY, help="Date of the report. Defaults to the latest.")
 
 

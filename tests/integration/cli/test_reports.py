@@ -34,6 +34,7 @@ def test_commands_read_the_latest_report_unless_given_a_day(command: Command) ->
     assert "20 -> 0.5" in recommendations.text
     assert f"{CLICKS} has no advice, because the job had no time left" in recommendations.err
     assert not command("reports", "topics").err
+    assert "Pass it as --day 2025-03-04" in command("reports", "topics", "2025-03-04").err
 
 
 @pytest.mark.nightly
