@@ -2,7 +2,7 @@
 
 import { api, byId, format, poll, render, supports, verbatim } from "../kit/index.js";
 import { mountHistoryCharts, showBacklogUnit, statsTiles } from "../stats/history.js";
-import { formatLag, isLagMeasured } from "../stats/subscriptions.js";
+import { formatLag, isLagMeasured, isRecord } from "../stats/subscriptions.js";
 import { topicBanners } from "./diagnosis.js";
 import { topic } from "./store.js";
 
@@ -69,7 +69,8 @@ function tiles({ state, stats: measured, backlogs, history, retentionPolicy }) {
     return statsTiles(measured, history, { ...details, activeSegments: { note: "Last known" } });
   }
 
-  const stats = withSizes(measured, backlogs);
+  const subscriptions = measured.subscriptions.filter(({ name }) => !isRecord(name));
+  const stats = withSizes({ ...measured, subscriptions }, backlogs);
   const backlogLabel = stats.backlogInEntries ? "Largest backlog in entries" : "Largest backlog";
   return statsTiles(stats, history, {
     msgRateIn: {
