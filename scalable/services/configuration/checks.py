@@ -93,8 +93,9 @@ def _check_value(
     value = after.get(change.address)
 
     if change.role is not None:
-        for check_grant in (grants.check_grantor, grants.require_lasting_grantor):
-            check_grant(subject=subject, scope=Scope(*astuple(scope)), role=change.role, actions=value)
+        target = Scope(*astuple(scope))
+        grants.check_grantor(subject=subject, scope=target, role=change.role, actions=value)
+        grants.require_lasting_grantor(subject=subject, scope=target, role=change.role, actions=value)
     elif change.setting is NEW_TOPIC and limited:
         # The limit on segments depends on the namespace's policy, which the list may change.
         limits.check_new_topic(change.topic, segments=1, properties=value["properties"])

@@ -249,3 +249,20 @@ def test_single_sign_on_user_is_listed_with_name_and_effective_rights(command: C
     assert "Grace" in command("audit", "list", "--actor", "user:oidc:363a").out
     command("mappings", "remove", "group", "platform")
     assert list_rights() == (False, [])
+
+
+def test_temporary_grant_is_listed_with_its_end(command: Command) -> None:
+    grant = ("permissions", "grant", "public/default", "ada")
+    command(*grant, "lookup")
+    assert "also has lookup there without an end" in command(*grant, "read", "--for", "1h").err
+
+    for listing in (("list", "public/default"), ("find",)):
+        standing, temporary = (
+            line for line in command("permissions", *listing).out.splitlines() if "ada" in line
+        )
+        assert ("never" in standing, "read" in temporary, "never" in temporary) == (True, True, False)
+    assert [row["actions"] for row in command("-o", "json", "permissions", "temporary").body] == [["read"]]
+
+    assert command("permissions", "revoke", "public/default", "ada", "--temporary").status == 0
+    assert command("-o", "json", "permissions", "temporary").body == []
+    assert command("-o", "json", "permissions", "list", "public/default").body == {"ada": ["lookup"]}
