@@ -104,7 +104,8 @@ def _build(fingerprint: str) -> None:
     shutil.rmtree(staging, ignore_errors=True)
 
     styles = sorted(path.relative_to(SOURCES) for path in SOURCES.glob("css/[!.]*.css"))
-    command = [_install_esbuild(), *SCRIPTS, *styles, *OPTIONS, f"--outdir={staging}", "--log-level=error"]
+    options = [*OPTIONS, f"--outdir={staging}", "--log-level=error"]
+    command: list[str | Path] = [_install_esbuild(), *SCRIPTS, *styles, *options]
     result = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, check=False)
     if result.returncode:
         raise InstallError(f"could not bundle the console:\n{result.stderr}", "correct the files named above")

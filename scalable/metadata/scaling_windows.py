@@ -89,7 +89,7 @@ def list_exceptions(
     for tenant, namespace, name, policy in rows.values_list(
         "namespace__tenant", "namespace__name", "name", "auto_scale_policy"
     ):
-        exceptions.setdefault(NamespaceName(tenant, namespace), {})[name] = policy
+        exceptions.setdefault(NamespaceName(tenant, namespace), {})[name] = policy or {}
     return exceptions
 
 

@@ -26,7 +26,7 @@ _SMALL_SETTINGS = {
 def count_cores(session: SparkSession) -> int:
     """Return the job's cores. On a cluster, that includes those of executors which have yet to start."""
     context = session.sparkContext
-    if is_local(context.master):
+    if is_local(str(context.master)):
         return context.defaultParallelism
     return max(context.defaultParallelism, int(context.getConf().get("spark.cores.max") or 0))
 

@@ -199,7 +199,8 @@ class Shard:
     @property
     def is_settled(self) -> bool:
         """Whether heartbeats alone can change no load: every window is empty, and was refreshed since."""
-        sampled = self.segments[self.segments["polled"] == 0]  # A polled window moves only with its samples.
+        is_sampled = self.segments["polled"] == 0  # A polled window moves only with its samples.
+        sampled = self.segments[is_sampled]
         idle_ms = sampled["complete_ms"] - sampled["seen_ms"]
         return bool(np.all(idle_ms >= sampled["window_ms"] + REFRESH_MS))
 
@@ -244,7 +245,10 @@ class Shard:
 
     def _restart_after_gaps(self) -> None:
         """Treat a polled segment as new after a gap in its samples, which would otherwise count as idle."""
-        samples = self.samples[self.segments["polled"][self.samples["segment"]] == 1]
+        # Without these names, mypy spends minutes on the overloads of NumPy's nested indexing.
+        segment_indexes = self.samples["segment"]
+        is_polled = self.segments["polled"][segment_indexes] == 1
+        samples = self.samples[is_polled]
         samples = samples[np.lexsort((samples["start_ms"], samples["segment"]))]
 
         before, after = samples[:-1], samples[1:]
@@ -281,7 +285,8 @@ class Shard:
         # Nodes sample a topic at multiples of its interval, so later traffic is not yet published.
         sampled_ms = watermark_ms - watermark_ms % segments["every_ms"]
         sampled_ms = np.where(segments["polled"], segments["seen_ms"], sampled_ms)
-        segments["complete_ms"] = np.maximum(segments["complete_ms"], sampled_ms)
+        complete_ms = np.maximum(segments["complete_ms"], sampled_ms)
+        segments["complete_ms"] = complete_ms
 
         samples = estimation.Samples(*(self.samples[name] for name in estimation.Samples._fields))
         windows = {

@@ -183,7 +183,7 @@ def get_partitions(topic: TopicName, query: PartitionsQuery, request: Request) -
         watch.expect_client(name=topic)
         return {"partitions": 0}
 
-    declared_count = count_partitions(topics.get_properties(topic))
+    declared_count = count_partitions(topics.get_properties(topic, topics.PropertiesQuery()))
     is_admin_tool = query.check_allow_auto_creation is None
     return {"partitions": declared_count if is_admin_tool else 0}
 
@@ -236,7 +236,7 @@ def unload_classic_topic(topic: TopicName) -> None:
 @api.like(topics.get_properties, "GET", f"{TOPIC}/properties")
 def get_classic_properties(topic: TopicName) -> Properties:
     """Get a topic's properties, without its partition count."""
-    return _omit(topics.get_properties(topic), PARTITIONS_PROPERTY)
+    return _omit(topics.get_properties(topic, topics.PropertiesQuery()), PARTITIONS_PROPERTY)
 
 
 @api.like(topics.set_properties, "PUT", f"{TOPIC}/properties")

@@ -234,7 +234,7 @@ def wait_for_nodes(report: Report) -> Report:
 
     index, outcome = limits.popitem()
     outcome.status = "failed"
-    error = RateLimitUnconfirmed(subscription=outcome.change.subscription)
+    error = RateLimitUnconfirmed(subscription=str(outcome.change.subscription))
     error.fields["changeIndex"] = index
     return Report(report.outcomes, error)
 

@@ -256,7 +256,7 @@ def _serialize_subscriptions(
             job_engine=summary.job.engine if summary.job and not summary.consumers else None,
         )
         status = statuses[summary.topic, summary.name]
-        serialized.append({**serialize_subscription_summary(summary, status), **serialize_actions(refused)})
+        serialized.append(serialize_subscription_summary(summary, status, serialize_actions(refused)))
     return serialized
 
 
@@ -283,7 +283,9 @@ def _serialize_measurement(
     }
 
 
-def serialize_subscription_summary(summary: SubscriptionSummary, status: Status) -> rest.SubscriptionSummary:
+def serialize_subscription_summary(
+    summary: SubscriptionSummary, status: Status, actions: rest.SubscriptionActions
+) -> rest.SubscriptionSummary:
     if not summary.is_backlog_known:
         status = status._replace(is_current=False)
 
@@ -291,6 +293,7 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "name": summary.name,
         "topic": summary.topic,
         **serialize_status(status),
+        **actions,
         "type": SubscriptionType(summary.type).value,
         "exclusive": summary.exclusive,
         "pause": serialize_pause(summary.pause),
@@ -533,7 +536,7 @@ def get_backlogs(topic: TopicName, query: BacklogsQuery, subject: Subject) -> re
     """Get each segment's largest backlog, size and consumers."""
     stats = subscription_stats.topic_stats(name=topic)
     readers = [each for each in stats.subscriptions if not is_record(each.subscription.name)]
-    stats = replace(stats, subscriptions=readers)
+    stats = replace(stats, subscriptions=tuple(readers))
 
     lagging_summaries = []
     if query.segment_id is not None:

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple
 from functools import partial
-from typing import Annotated, Literal
+from typing import Annotated, Literal, cast
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -335,14 +335,14 @@ def get_subscription(
     stats = subscription_stats.subscription_stats(name=topic, subscription=subscription)
     forwarded = forward_to_leader(request, stats.leader_url)
     if forwarded:
-        return forwarded
+        return cast("rest.SubscriptionDetails", forwarded)
 
     record = stats.subscription
     engine = find_job_engine(record.subscription_id) if record.type is SubscriptionType.CHECKPOINT else None
     refused = ActionJudge(subject).list_refused(
         topic, subscription, kind=record.type, owners=record.roles, job_engine=engine
     )
-    return {**_serialize_details(stats), **serialize_actions(refused)}
+    return _serialize_details(stats, serialize_actions(refused))
 
 
 def serialize_actions(
@@ -358,13 +358,16 @@ def serialize_actions(
     }
 
 
-def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:
+def _serialize_details(
+    stats: SubscriptionStats, actions: rest.SubscriptionActions
+) -> rest.SubscriptionDetails:
     ranges = subscription_stats.list_key_ranges(stats)
     counts = blocked_keys.read_counts(stats.subscription, stats.backlog.set_aside)
     last_move = seek_service.find_last_move(stats.subscription)
 
     return {
         **serialize_subscription_stats(stats, session_lookup(stats.subscription)),
+        **actions,
         "keyRanges": list(map(_serialize_progress, ranges)),
         "keyRangeLimitReached": subscription_stats.is_at_range_limit(stats.subscription, ranges),
         "blockedKeys": counts.blocked_keys,

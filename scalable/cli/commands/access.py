@@ -174,15 +174,14 @@ def _print_grants(
     temporary: Sequence[rest.TemporaryGrant],
 ) -> None:
     """JSON has only the standing grants, because a script that copies them would drop the ends."""
+    empty = "No grants." if "scope" in columns else "No permissions."
     if invocation.output.as_json or not temporary:
-        invocation.output.rows(
-            standing, columns, empty="No grants." if "scope" in columns else "No permissions."
-        )
+        invocation.output.rows(standing, columns, empty=empty)
         return
 
     rows = [{**grant, "ends": "never"} for grant in standing]
     rows += [{**grant, "ends": format_timestamp(grant["endsAtMs"])} for grant in temporary]
-    invocation.output.rows(sorted(rows, key=lambda row: row["role"]), (*columns, "ends"))
+    invocation.output.rows(sorted(rows, key=lambda row: row["role"]), (*columns, "ends"), empty=empty)
 
 
 @permissions.command("list")

@@ -201,7 +201,9 @@ def _find_busiest(
             steps = _active_steps(segment, at_ms) if segment else slice(None)
             # The segment was idle for the part of its life that no sample covers.
             active_ms = max(len(means[steps]) * STEP_MS, rollup.observed_ms, 1)
-            means[steps] = np.maximum(means[steps], sum(rollup.mean) * rollup.observed_ms / active_ms)
+            mean = sum(rollup.mean) * rollup.observed_ms / active_ms
+            highest = np.maximum(means[steps], mean)
+            means[steps] = highest
             peaks.append(
                 estimate_peak(rollup.mean, rollup.peak, span_ms=rollup.observed_ms, interval_ms=interval_ms)
             )
