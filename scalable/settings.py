@@ -673,6 +673,7 @@ CORS_ALLOW_HEADERS = [
     "Authorization",
     "Content-Type",
     "Idempotency-Key",
+    "X-Scalable-If-Unchanged",
     "If-None-Match",
     "Prefer",
     "X-Request-Id",

@@ -34,6 +34,8 @@ interface RequestOptions {
   file?: File;
   headers?: Record<string, string>;
   timeoutMs?: number;
+  /** The response or row on which a change outside a dialog is based. See `Action` in kit/forms.js. */
+  seen?: unknown;
 }
 
 type Endpoint<P, M extends Method> = P extends keyof paths ? paths[P][Lowercase<M>] : never;

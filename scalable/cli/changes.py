@@ -220,9 +220,9 @@ def merge_fields(
             change["epoch"] = expected_epoch
         try:
             admin.apply_changes([change], allow_disruption=True)
-        except ChangeConflict:
+        except ChangeConflict as error:
             attempts += 1
-            if attempts == MAX_MERGE_ATTEMPTS:
+            if attempts == MAX_MERGE_ATTEMPTS or error.fields.get("gone"):
                 raise
         else:
             return

@@ -107,12 +107,15 @@ def _read_token(path: Path, output: Output) -> Token:
 
 
 def with_admin(command: Callable[Concatenate[Invocation, Admin, P], T]) -> Callable[P, T]:
-    """Pass the invocation and an open `Admin` as the first two arguments of a command."""
+    """Pass the invocation and an open `Admin` as the first two arguments of a command.
+
+    Whatever a command changes after a read or a preview depends on what it has read.
+    """
 
     @click.pass_obj
     @functools.wraps(command)
     def run(invocation: Invocation, *args: Any, **options: Any) -> T:
-        with invocation.admin() as admin:
+        with invocation.admin() as admin, admin.if_unchanged():
             return command(invocation, admin, *args, **options)
 
     return run

@@ -15,6 +15,8 @@ class RuleChange(NamedTuple):
     new_quota_bytes: int | None
     is_on_peer: bool = False
     is_paused: bool = False
+    peer_snapshot: str | None = None
+    """When the peer's rule was read."""
 
     @property
     def description(self) -> str:

@@ -6,13 +6,15 @@ from datetime import datetime
 from typing import Any, Literal
 
 from django.db import connection
-from django.db.models import Count, Exists, Func, Max, OuterRef, Q, QuerySet, TextField, Value
+from django.db.models import Count, Exists, F, Func, Max, OuterRef, Q, QuerySet, TextField, Value
+from django.db.models.expressions import RawSQL
 from django.db.models.functions import Replace
 from psycopg.types.json import Jsonb
 
 from scalable.db import prepared
 from scalable.domain.access import find_username
 from scalable.domain.names import TOPIC_SCHEME, NamespaceName, TopicName
+from scalable.domain.preconditions import MAX_RUNNING, Snapshot
 from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models import AuditEvent, Namespace, Topic
 from scalable.models.audit import IS_CHANGE, IS_READ, TARGET_TOPIC
@@ -37,6 +39,12 @@ SELECT value FROM found WHERE value IS NOT NULL LIMIT %s
 """
 
 _LOCK_READS = "SELECT pg_advisory_xact_lock('scalable_auditevent'::regclass::integer, hashtext(%s))"
+
+_LOCK_TARGET = "SELECT pg_advisory_xact_lock(hashtextextended('audit target ' || %s::text, 0))"
+
+_SNAPSHOT = "SELECT extract(epoch FROM now())::bigint, pg_current_snapshot()::text"
+_NEXT_TRANSACTION = "pg_snapshot_xmax(pg_current_snapshot())::text::bigint"
+_OWN_TRANSACTION = "coalesce(pg_current_xact_id_if_assigned()::text::bigint, 0)"
 
 _INSERT = """
 INSERT INTO scalable_auditevent
@@ -181,6 +189,42 @@ def list_changes(
     if targets is not None:
         rows = rows.filter(target__in=targets)
     return [_to_record(row) for row in rows.filter(at__gte=to_datetime(from_ms)).order_by("-id")[:limit]]
+
+
+def take_snapshot() -> Snapshot:
+    with connection.cursor() as cursor:
+        cursor.execute(_SNAPSHOT)
+        now_seconds, text = cursor.fetchone()
+
+    _, next_id, running = text.split(":")
+    running_ids = [int(running_id) for running_id in running.split(",") if running_id]
+    if len(running_ids) > MAX_RUNNING:  # A snapshot that sees less is safe, and fits into a header.
+        return Snapshot(now_seconds, running_ids[0])
+    return Snapshot(now_seconds, int(next_id), tuple(running_ids))
+
+
+def list_unseen(
+    snapshot: Snapshot, targets: Collection[str], actions: Collection[str], *, prefix: str = "", limit: int
+) -> list[AuditRecord]:
+    """Return the changes that others have committed since a snapshot, newest first."""
+    has_target = Q(target__startswith=prefix) if prefix else Q(target__in=[*map(_fit_target, targets)])
+    # The events in a restored dump have the transaction ids of another server, which may be higher.
+    is_later = Q(transaction_id__gte=snapshot.next_id, transaction_id__lt=RawSQL(_NEXT_TRANSACTION, []))
+
+    rows = AuditEvent.objects.filter(
+        is_later | Q(transaction_id__in=snapshot.running_ids),
+        has_target,
+        action__in=actions,
+        outcome__in=("requested", "done"),
+    )
+    rows = rows.exclude(transaction_id=RawSQL(_OWN_TRANSACTION, []))
+    # Sorting by the column would let the planner walk through the whole log.
+    return [_to_record(row) for row in rows.order_by((F("id") + 0).desc())[:limit]]
+
+
+def lock_target(target: str) -> None:
+    """Keep others from requesting a change of this target in another system until the commit."""
+    prepared.defer(_LOCK_TARGET, [_fit_target(target)])
 
 
 def find_user_deletions(usernames: Collection[str]) -> dict[str, int]:

@@ -14,6 +14,9 @@ IS_CHANGE = (
     Q(outcome="done") & ~Q(action__startswith="operation.") & ~Q(action__startswith="segment.") & ~IS_READ
 )
 """Leaves out refused requests, reads, and the many events of autoscaling."""
+CURRENT_TRANSACTION = Func(
+    template="pg_current_xact_id()::text::bigint", output_field=models.BigIntegerField()
+)
 
 
 class AuditEvent(models.Model):
@@ -32,6 +35,8 @@ class AuditEvent(models.Model):
     outcome = models.CharField(max_length=64)
     address = models.CharField(max_length=64, db_default="", blank=True)
     token_id = models.CharField(max_length=64, db_default="", blank=True)
+    # Ids do not follow the order of commits, so they cannot say which events a reader has seen.
+    transaction_id = models.BigIntegerField(null=True, db_default=CURRENT_TRANSACTION)
 
     class Meta:
         indexes = [
@@ -42,6 +47,11 @@ class AuditEvent(models.Model):
             models.Index(fields=["outcome", "-id"], name="audit_by_outcome"),
             models.Index(TARGET_TOPIC, F("id").desc(), condition=IS_CHANGE, name="audit_changes_by_topic"),
             models.Index(fields=["target", "at"], condition=IS_READ, name="audit_reads_by_topic"),
+            models.Index(
+                fields=["transaction_id"],
+                condition=Q(transaction_id__isnull=False),
+                name="audit_by_transaction",
+            ),
         ]
 
     def __str__(self) -> str:

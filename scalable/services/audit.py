@@ -22,7 +22,7 @@ from scalable.metadata import limits as limit_metadata
 from scalable.metadata.audit import AuditFilter, AuditRecord, Json
 from scalable.metadata.clock import database_now
 from scalable.metadata.identity import read_display_names
-from scalable.services import idempotency
+from scalable.services import idempotency, preconditions
 from scalable.utils import log_context
 
 logger = logging.getLogger(__name__)
@@ -50,8 +50,10 @@ def record(
     The caller in the log context takes precedence over `actor`. This also marks the request's idempotency
     key as used, and raises IdempotencyKeyBusy if another request has taken the key.
 
-    Raises Throttled if the caller has written too much to the log. That rolls the change back.
+    Raises Throttled if the caller has written too much to the log, and ChangeConflict if the request's
+    precondition fails. That rolls the change back. The precondition relies on the change's row lock.
     """
+    preconditions.check(action, target, before=before, after=after)
     _charge(action, target, actor, [before, after])
     _insert(action, target, DONE, actor, before, after)
 
@@ -59,6 +61,8 @@ def record(
 @transaction.atomic(durable=True)
 def record_request(action: str, target: object, *, before: Json | None, after: Json | None) -> None:
     """Like `record`, before a change in another system. The event also pays for `record_result`."""
+    audit_metadata.lock_target(str(target))
+    preconditions.check(action, target, before=before, after=after)
     _charge(action, target, "", [before, after] * 2)
     _insert(action, target, REQUESTED, "", before, after)
 

@@ -21,7 +21,7 @@ from scalable.metadata.access import TopicSelector
 from scalable.metadata.audit import AuditRecord
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.configuration import overrides
-from scalable.services import policies
+from scalable.services import policies, preconditions
 from scalable.services.access.authorization import visible_scopes
 
 MAX_SCOPES = 10_000
@@ -195,11 +195,13 @@ def remove_window(*, scope: SettingScope, window_id: str) -> None:
 def _replace(
     scope: SettingScope, old_id: str | None, new: Schedule | None, *, keeps_others: bool = False
 ) -> None:
-    override = overrides.lock(scope, "auto_scale_policy").own or {}
+    stored = overrides.lock(scope, "auto_scale_policy")
+    override = stored.own or {}
     schedules = _read_schedules(override)
 
     remaining = [schedule for schedule in schedules if schedule.id != old_id]
     if old_id is not None and len(remaining) == len(schedules):
+        _blame_colleague(scope, f"{stored.level}.policy", old_id)
         raise ScalingWindowNotFound(scope=scope.path, window_id=old_id[:100])
     if new is not None:
         others = [old for old in remaining if old != new and not (new.name and old.name == new.name)]
@@ -215,3 +217,15 @@ def _replace(
     if override.get("schedules") == [] and changes["schedules"] is None:
         del changes["schedules"]
     policies.set_auto_scale_policy(scope=scope, override={**override, **changes})
+
+
+def _blame_colleague(scope: SettingScope, action: str, window_id: str) -> None:
+    """Raise ChangeConflict if the caller has missed the change that ended this id. An edit gives a new id."""
+    for event in preconditions.list_unseen(action, scope):
+        with suppress(*policies.MALFORMED_POLICY_ERRORS):
+            before, after = (_read_schedules(override or {}) for override in (event.before, event.after))
+            for schedule in before:
+                if schedule.id == window_id:
+                    deed = "has edited it" if len(after) >= len(before) else "has removed it"
+                    change = f"the scaling window {schedule.label}"
+                    raise preconditions.explain(change, event, f"{deed} meanwhile", is_gone=True)

@@ -37,6 +37,7 @@ from tests.support.topology import ACTOR, drive, make_topic, topic_name
 
 TOPIC = topic_name("orders")
 NAMESPACE = NamespaceName("public", "default")
+FORWARDED_HEADERS = ("Authorization", "Prefer", "X-Scalable-If-Unchanged")
 PEER_ROLE = "peer"
 KEYS = 16
 
@@ -78,7 +79,9 @@ class Site:
                 request.url.raw_path.decode(),
                 request.read(),
                 request.headers.get("Content-Type", ""),
-                headers={"Authorization": request.headers.get("Authorization", "")},
+                headers={
+                    name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers
+                },
             )
         return httpx.Response(response.status_code, headers=dict(response.items()), content=response.content)
 

@@ -115,6 +115,9 @@ class Endpoint:
     replayable: bool = True
     """False if the response must not be stored for an idempotency key, for example a secret."""
 
+    names_old_value: bool = False
+    """True if the request itself says what it replaces, so that the rivals of `audit` need not conflict."""
+
     @property
     def accepts_idempotency_key(self) -> bool:
         return self.method != "GET" and self.replayable

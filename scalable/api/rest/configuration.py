@@ -255,6 +255,7 @@ def _serialize_outcome(outcome: Outcome) -> rest.ChangeOutcome:
         "oldText": outcome.old_text,
         "newText": outcome.new_text,
         "status": outcome.status,
+        "changedBy": outcome.changed_by,
         "harmful": outcome.is_harmful,
         "effects": [serialize_effect(effect) for effect in outcome.effects],
     }

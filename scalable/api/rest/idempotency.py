@@ -21,12 +21,13 @@ from scalable.domain.errors import (
 )
 from scalable.metadata.idempotency import RequestRecord
 from scalable.services import idempotency
+from scalable.wire.preconditions import SNAPSHOT_HEADER
 
 logger = logging.getLogger(__name__)
 
 HEADER = "Idempotency-Key"
 REPLAYED = "Idempotency-Replayed"
-_STORED_HEADERS = ("Location", "Preference-Applied", "X-Scalable-Total")
+_STORED_HEADERS = ("Location", "Preference-Applied", "X-Scalable-Total", SNAPSHOT_HEADER)
 _RETRIABLE_CODES = (
     TooManyRequests.code,
     Throttled.code,

@@ -15,8 +15,9 @@ from rest_framework.exceptions import UnsupportedMediaType
 
 from scalable.api.core.endpoint import BODY_ERRORS, COMMON_ERRORS, IDEMPOTENCY_ERRORS, Endpoint
 from scalable.api.core.transfer import LINES_TYPE
-from scalable.domain.errors import MalformedBody, OwnedByPulsar, ScalableError
+from scalable.domain.errors import ChangeConflict, MalformedBody, OwnedByPulsar, ScalableError
 from scalable.wire import rest
+from scalable.wire.preconditions import PRECONDITION_HEADER, SNAPSHOT_HEADER
 
 JSON_TYPE = "application/json"
 BINARY_TYPE = "application/octet-stream"
@@ -109,6 +110,15 @@ class EndpointSchema(AutoSchema):
                 "schema": schema,
                 "description": "A retry with the same key returns the stored response and has no effect.",
             }
+        if self.endpoint.changes():
+            yield {
+                "in": "header",
+                "name": PRECONDITION_HEADER,
+                "required": False,
+                "schema": {"type": "string"},
+                "description": f"The `{SNAPSHOT_HEADER}` of a request with `Prefer: snapshot`."
+                " The request conflicts if it would undo a change that was made since.",
+            }
 
     def _path_parameters(self) -> Iterable[_Schema]:
         for name in uritemplate.variables(self.path):
@@ -145,6 +155,8 @@ class EndpointSchema(AutoSchema):
             errors += BODY_ERRORS
         if self.endpoint.accepts_idempotency_key:
             errors += IDEMPOTENCY_ERRORS
+        if self.endpoint.changes():
+            errors.append(ChangeConflict)
         if "{tenant}" in self.path and not self.endpoint.attached:
             errors.append(OwnedByPulsar)
 

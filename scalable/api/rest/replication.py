@@ -239,7 +239,8 @@ def serialize_preview(changes: list[RuleChange]) -> rest.ReplicationPreview:
                 "description": change.description,
             }
             for change in changes
-        ]
+        ],
+        "peerSnapshot": changes[-1].peer_snapshot,
     }
 
 
@@ -302,9 +303,13 @@ def enable_replication(
 
 
 class RemoveReplicationQuery(Query):
-    """`bothWays` also removes the opposite rule on the peer. `force` discards unsent messages here."""
+    """`bothWays` also removes the opposite rule on the peer. `force` discards unsent messages here.
+
+    With the `peerSnapshot` of a preview, the request conflicts if the opposite rule has changed since.
+    """
 
     both_ways: bool = False
+    peer_snapshot: Annotated[str, Meta(max_length=8_000, pattern=r"^[0-9a-f.]+(?!\n)$")] | None = None
     force: bool = False
     preview: bool = False
 
@@ -324,7 +329,13 @@ def remove_replication(
     if query.preview:
         return serialize_preview(rules.preview_remove(scope=scope, peer=peer, both_ways=query.both_ways))
 
-    rules.remove(scope=scope, peer=peer, both_ways=query.both_ways, force=query.force)
+    rules.remove(
+        scope=scope,
+        peer=peer,
+        both_ways=query.both_ways,
+        force=query.force,
+        peer_snapshot=query.peer_snapshot,
+    )
     return None
 
 

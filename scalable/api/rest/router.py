@@ -202,6 +202,7 @@ class Options(TypedDict, total=False):
     from_pipeline: bool
     read_only: bool
     replayable: bool
+    names_old_value: bool
     url_name: str
     tag: str | None
     """Replaces the router's tag."""

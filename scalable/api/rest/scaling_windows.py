@@ -79,6 +79,7 @@ class SetWindowQuery(CreateOnlyQuery):
         SubscriptionNotFound,
     ],
     audit="topic.policy",
+    names_old_value=True,
     attached=True,
     namespace_too=True,
 )
@@ -107,6 +108,7 @@ def set_scaling_window(
     Permission.ADMIN,
     errors=[TopicNotFound, ScalingWindowNotFound, PolicyInvalid],
     audit="topic.policy",
+    names_old_value=True,
     attached=True,
     namespace_too=True,
 )

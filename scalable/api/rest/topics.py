@@ -31,6 +31,7 @@ from scalable.domain.capabilities import Capability
 from scalable.domain.contacts import Contact
 from scalable.domain.diagnosis.problems import StatusFilter
 from scalable.domain.errors import (
+    ChangeConflict,
     ClassicNameTaken,
     EpochMismatch,
     InvalidFilter,
@@ -279,9 +280,13 @@ def serialize_topic(topic: topics.TopicRecord) -> rest.Topic:
 
 
 class DeleteTopicQuery(EpochQuery):
-    """`force` deletes the topic even if it has clients or unfinished operations."""
+    """`force` deletes the topic even if it has clients or unfinished operations.
+
+    With `incarnation`, the request fails if the topic has been recreated. Every new topic has the epoch 0.
+    """
 
     force: bool = False
+    incarnation: Identifier | None = None
 
 
 @api.delete(
@@ -303,9 +308,13 @@ class DeleteTopicQuery(EpochQuery):
 )
 def delete_topic(topic: TopicName, query: DeleteTopicQuery, subject: Subject, request: Request) -> None:
     """Delete a topic and its messages after its operations finish."""
+    incarnation = topics.get_incarnation(name=topic)
+    if query.incarnation not in {None, incarnation}:
+        raise ChangeConflict(change=topic.path, problem="the topic has been deleted and recreated")
+
     delete = partial(
         backend_for(topic).delete,
-        incarnation=topics.get_incarnation(name=topic),  # The topic may be recreated while we wait.
+        incarnation=incarnation,  # The topic may be recreated while we wait.
         force=query.force,
         expected_epoch=query.epoch,
         actor=subject.role,

@@ -27,15 +27,16 @@ from scalable.api.core.authentication import (
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Query, read_query
 from scalable.api.core.request import check_path, check_query, decode_parameters, get_scope
-from scalable.api.rest import idempotency
+from scalable.api.rest import idempotency, preconditions
 from scalable.api.rest.openapi import EndpointSchema
 from scalable.domain.access import Scope
-from scalable.domain.errors import MalformedBody, ReadOnly
+from scalable.domain.errors import ChangeConflict, MalformedBody, ReadOnly
 from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.domain.replication import reject_reserved
 from scalable.domain.webhooks import format_audit_target
 from scalable.services import audit, audited_reads, capabilities
 from scalable.utils import log_context
+from scalable.wire.preconditions import SNAPSHOT_HEADER
 
 
 class IgnoreAcceptHeader(BaseContentNegotiation):
@@ -94,8 +95,17 @@ class EndpointView(APIView):
 
     def respond(self, request: Request, **parameters: str) -> HttpResponseBase:
         assert self._query is not None
-        response = self.endpoint.respond(request, parameters, self._query)
+        if self.endpoint.changes(self._query):
+            target = _audit_target(self.endpoint.audit, request.path_info, parameters)
+            with preconditions.enforce(request, self.endpoint, target):
+                response = self.endpoint.respond(request, parameters, self._query)
+            snapshot = preconditions.take_snapshot(request)
+        else:
+            snapshot = preconditions.take_snapshot(request)
+            response = self.endpoint.respond(request, parameters, self._query)
 
+        if snapshot:
+            response[SNAPSHOT_HEADER] = snapshot
         if self.endpoint.reads_messages:
             topic = TopicName(parameters["tenant"], parameters["namespace"], parameters["topic"])
             audited_reads.record_read(name=topic, operation=self.endpoint.operation_id)
@@ -112,7 +122,12 @@ class EndpointView(APIView):
     def handle_exception(self, exc: Exception) -> Response:
         if isinstance(exc, idempotency.Replay):
             return exc.response
-        return super().handle_exception(exc)
+
+        response = super().handle_exception(exc)
+        # The caller now knows of the other change, and may repeat its own.
+        if isinstance(exc, ChangeConflict) and (snapshot := preconditions.take_snapshot(self.request)):
+            response[SNAPSHOT_HEADER] = snapshot
+        return response
 
     def finalize_response(self, request: Request, response: Any, *args: Any, **kwargs: Any) -> Any:
         """Audit a denied change, and store the response if the request has an idempotency key."""
@@ -158,7 +173,7 @@ def record_route(request: Request) -> None:
 
 
 def _audit_target(action: str, url_path: str, parameters: Mapping[str, str]) -> str:
-    """Name a rejected request's resource as the services do. The path parameters may be invalid names."""
+    """Name a request's resource as the services do. The path parameters may be invalid names."""
     scope = "/".join(parameters[part] for part in ("tenant", "namespace", "topic") if part in parameters)
     if "schedule" in parameters:
         return f"schedule://{parameters['schedule']}"

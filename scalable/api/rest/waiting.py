@@ -63,10 +63,14 @@ def run_operation(request: Request, start: Callable[[], OperationRecord]) -> Acc
 
 
 def prefers_async(request: Request) -> bool:
-    """Return whether the request has `Prefer: respond-async` (RFC 7240)."""
+    return prefers(request, RESPOND_ASYNC)
+
+
+def prefers(request: Request, name: str) -> bool:
+    """Return whether the request's `Prefer` header has this preference (RFC 7240)."""
     preferences = str(request.headers.get("Prefer", "")).split(",")
     names = [preference.partition(";")[0].strip().lower() for preference in preferences]
-    return RESPOND_ASYNC in names
+    return name in names
 
 
 def retry_while_in_use(request: Request, delete: Callable[[], None]) -> None:

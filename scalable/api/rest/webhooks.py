@@ -146,10 +146,16 @@ class MuteWebhookBody(Body):
     seconds: Annotated[float, Meta(ge=0, le=MAX_MUTE_SECONDS)]
 
 
+class MuteWebhookQuery(Query):
+    """A mute that lasts longer stays, unless `keepLonger` is false."""
+
+    keep_longer: bool = True
+
+
 @api.put(f"{WEBHOOK}/mute", Permission.SUPERUSER, errors=[WebhookNotFound], audit="webhook.mute")
-def mute_webhook(webhook: str, body: MuteWebhookBody) -> None:
+def mute_webhook(webhook: str, query: MuteWebhookQuery, body: MuteWebhookBody) -> None:
     """Mute or unmute a webhook."""
-    lifecycle.mute(name=webhook, seconds=body.seconds)
+    lifecycle.mute(name=webhook, seconds=body.seconds, keep_longer=query.keep_longer)
 
 
 @api.post(f"{WEBHOOK}/test", Permission.SUPERUSER, errors=[WebhookNotFound], audit="webhook.test")

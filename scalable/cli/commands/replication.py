@@ -271,7 +271,10 @@ def remove(
     """Remove a rule."""
     send = partial(admin.remove_replication, target, peer, both_ways=both_ways, force=force)
     if preview or (both_ways and not yes):
-        _review_rules(invocation, send(preview=True), preview=preview)
+        previewed = send(preview=True)
+        assert previewed is not None
+        _review_rules(invocation, previewed, preview=preview)
+        send = partial(send, peer_snapshot=previewed.get("peerSnapshot"))
     if not yes:
         backlog = ", including its backlog" if force else ""
         click.confirm(f"Stop replicating {target} to {peer}{backlog}?", abort=True, err=True)

@@ -7,6 +7,7 @@ from typing import TextIO, get_args
 import click
 
 from scalable.cli.invocation import Invocation, with_admin
+from scalable.cli.output import format_timestamp
 from scalable.cli.params import DURATION, TEXT_FILE, TIMEOUT, read_text, yes_option
 from scalable.client import Admin
 from scalable.domain.diagnosis.problems import ProblemKind
@@ -174,10 +175,23 @@ def rotate_secret(invocation: Invocation, admin: Admin, name: str) -> None:
 @webhooks.command()
 @name_argument
 @click.argument("duration", type=DURATION)
+@click.option("--replace", is_flag=True, help="Replace an existing mute, even if that lasts longer.")
 @with_admin
-def mute(invocation: Invocation, admin: Admin, name: str, duration: float) -> None:
+def mute(invocation: Invocation, admin: Admin, name: str, duration: float, replace: bool) -> None:
     """Stop a webhook's notifications for a time, such as 2h."""
-    admin.mute_webhook(name, duration)
+    if not duration:
+        raise click.BadParameter(
+            "It must be longer than 0. To end a mute, use unmute.", param_hint="DURATION"
+        )
+
+    ends = {webhook["name"]: webhook["mutedUntilMs"] for webhook in admin.list_webhooks()}
+    until_ms = ends.get(name) or 0
+    admin.mute_webhook(name, duration, keep_longer=not replace)
+
+    if not replace and until_ms > (time.time() + duration) * 1000:
+        invocation.output.warn(
+            f"An existing mute until {format_timestamp(until_ms)} stays. To change it, pass --replace."
+        )
     invocation.output.done(f"Muted {name}", webhook=name, seconds=duration)
 
 

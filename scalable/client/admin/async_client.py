@@ -2,6 +2,8 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager
+from contextvars import copy_context
 from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
@@ -82,8 +84,12 @@ class AsyncAdmin:
         # The call waits for a thread while all of them are busy.
         await finish(self._run(self._admin.close), grace_seconds=CLOSE_GRACE_SECONDS)
 
+    def if_unchanged(self) -> AbstractContextManager[None]:
+        """Like `Admin.if_unchanged`. Use it in a plain `with` statement."""
+        return self._admin.if_unchanged()
+
     async def _run(self, call: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads.get(), call)
+        return await asyncio.get_running_loop().run_in_executor(self._threads.get(), copy_context().run, call)
 
     create_topic = _to_async(Admin.create_topic)
     get_topic = _to_async(Admin.get_topic)

@@ -90,14 +90,15 @@ class DocumentAdmin(ConfigurationAdmin):
 
         It needs the admin permission, and has the arguments and errors of `plan_config` and `apply_changes`.
         """
-        plan = self.plan_config(
-            document,
-            namespace=namespace,
-            copy_access=copy_access,
-            copy_properties=copy_properties,
-            standby=standby,
-        )
-        require_compared_grants(plan)
+        with self.if_unchanged():
+            plan = self.plan_config(
+                document,
+                namespace=namespace,
+                copy_access=copy_access,
+                copy_properties=copy_properties,
+                standby=standby,
+            )
+            require_compared_grants(plan)
 
-        changes = [outcome["change"] for outcome in plan["changes"]]
-        return {**plan, **self.apply_changes(changes, allow_disruption=allow_disruption)}
+            changes = [outcome["change"] for outcome in plan["changes"]]
+            return {**plan, **self.apply_changes(changes, allow_disruption=allow_disruption)}

@@ -4,7 +4,8 @@ import re
 import ssl
 import time
 import uuid
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
@@ -14,6 +15,7 @@ import httpx
 import msgspec
 
 from scalable.client.admin.liveness import NodeMonitor
+from scalable.client.admin.preconditions import find_precondition, require_unchanged
 from scalable.client.credentials import Token, has_expired, mask
 from scalable.client.fork import PerProcess
 from scalable.client.interrupts import raise_if_interrupted
@@ -48,6 +50,7 @@ CHECKPOINT_PATH = re.compile(
     ROOT + r"(/[^/]+){3}/((align|export|import)Checkpoint|oldestUnread|subscriptions/[^/]+/checkpoint)"
 )
 SUBSCRIPTION_PATH = re.compile(ROOT + r"(/[^/]+){3}/subscriptions/[^/]+")
+PREVIEW_PATHS = ("/decisions/preview", "AutoScalePolicy/preview")
 KEY_HEADER = "Idempotency-Key"
 MIN_RETRIES = 1
 """Retries after a lost response. With several nodes, each other node is tried once."""
@@ -99,6 +102,23 @@ class RestClient:
         """Close the connections."""
         self._http.get().close()
 
+    @contextmanager
+    def if_unchanged(self) -> Iterator[None]:
+        """Refuse a change in this block that would undo one since the block's first read or preview.
+
+        The change then raises `ChangeConflict`, as it does if its resource was deleted and recreated. After
+        a successful change, the next read starts anew.
+
+        Example:
+            ```python
+            with admin.if_unchanged():
+                if admin.get_properties("orders").get("team") is None:
+                    admin.delete_topic("orders")
+            ```
+        """
+        with require_unchanged(self):
+            yield
+
     def _object(self, method: str, path: str, **request: Any) -> Json:
         """Callers cast the result to the quoted name of its type, so that `rest` is not loaded."""
         return dict(self._json(method, path, **request))
@@ -116,6 +136,10 @@ class RestClient:
         """
         # All attempts share one key, because an attempt that seemed lost can still reach its node.
         headers = {**(request.get("headers") or {}), **_idempotency_header(method, path)}
+        precondition = find_precondition(self)
+        is_read = _is_read(method, path, request)
+        if precondition:
+            headers = precondition.list_headers(is_read=is_read) | headers
         request = {**request, "headers": headers}
 
         deadline = time.monotonic() + max(self._timeout_seconds, self._retry_timeout_seconds)
@@ -123,6 +147,8 @@ class RestClient:
             response = self._send_with_backoff(method, path, request)
             if not response.is_error:
                 _require_node_response(response, media_type)
+                if precondition:
+                    precondition.note_success(response.headers, is_read=is_read)
                 return response
 
             error = _to_exception(response)
@@ -251,6 +277,11 @@ def create_pool(address: ServiceAddress) -> httpx.Client:
             mounts[url] = httpx.HTTPTransport(verify=tls, proxy=proxy) if proxy else None
 
     return httpx.Client(verify=tls, mounts=mounts, trust_env=False)
+
+
+def _is_read(method: str, path: str, request: Json) -> bool:
+    params = dict(request.get("params") or ())
+    return method == "GET" or path.endswith(PREVIEW_PATHS) or params.get("preview") in (True, "true")
 
 
 def _is_idempotent(method: str, path: str) -> bool:

@@ -141,6 +141,7 @@ class ReplicationAdmin(RestClient):
         both_ways: bool = False,
         force: bool = False,
         preview: bool = False,
+        peer_snapshot: str | None = None,
     ) -> rest.ReplicationPreview | None:
         """Remove a rule. The peer keeps the messages that it has.
 
@@ -150,12 +151,15 @@ class ReplicationAdmin(RestClient):
             both_ways: Also remove the opposite rule on the peer.
             force: Remove it although this installation has messages that the peer would then never get.
             preview: Only return what would happen to the rules.
+            peer_snapshot: The `peerSnapshot` of a preview. The opposite rule must not have changed since.
 
         Raises:
             ReplicationNotFound: The scope has no rule of its own.
             ReplicationPending: There are such messages, and `force` is not set.
         """
-        params = {"bothWays": both_ways, "force": force}
+        params: dict[str, object] = {"bothWays": both_ways, "force": force}
+        if peer_snapshot:
+            params["peerSnapshot"] = peer_snapshot
         if preview:
             params["preview"] = True
         response = self._call("DELETE", rule_path(scope, peer), params=params)

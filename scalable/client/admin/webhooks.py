@@ -96,17 +96,19 @@ class WebhookAdmin(RestClient):
         """
         return cast("rest.WebhookSecret", self._object("POST", _webhook_path(name, "secret")))
 
-    def mute_webhook(self, name: str, seconds: float) -> None:
+    def mute_webhook(self, name: str, seconds: float, *, keep_longer: bool = True) -> None:
         """Stop a webhook's notifications for a time. Afterwards it reports the problems that remain.
 
         Args:
             name: The webhook's name.
             seconds: The length of the mute, up to a year. 0 ends it.
+            keep_longer: Whether a mute that lasts longer stays.
 
         Raises:
             WebhookNotFound: The webhook does not exist.
         """
-        self._call("PUT", _webhook_path(name, "mute"), json={"seconds": seconds})
+        params = {} if keep_longer else {"keepLonger": False}
+        self._call("PUT", _webhook_path(name, "mute"), params=params, json={"seconds": seconds})
 
     def send_test_notification(self, name: str) -> rest.WebhookDelivery:
         """Queue a test notification and return its delivery. `list_webhook_deliveries` shows the outcome.

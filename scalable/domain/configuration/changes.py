@@ -13,6 +13,7 @@ from scalable.domain.configuration.settings import (
     NEW_SUBSCRIPTION,
     NEW_TOPIC,
     POLICY,
+    PROPERTIES,
     RETENTION,
     SETTINGS,
     Setting,
@@ -99,6 +100,28 @@ class Change:
         if self.subscription is not None:
             reject_reserved(validate_part(self.subscription, "subscription"))
         return replace(self, new=self.setting.validate(self.new))
+
+    def merged(self, stored: Any) -> Change:
+        """Apply a change of some fields of a policy or of properties to what others have stored since.
+
+        If someone has changed one of the same fields differently, the result still conflicts.
+        """
+        if self.setting not in {POLICY, PROPERTIES} or not (self.old is None or isinstance(self.old, dict)):
+            return self
+
+        present = stored or {}
+        old, new = (self.setting.complete(value, stored) or {} for value in (self.old, self.new))
+        edits = {name: new.get(name) for name in self.list_edited_fields(stored)}
+        if old == present or any(present.get(name) not in (old.get(name), edits[name]) for name in edits):
+            return self
+
+        fields = {name: value for name, value in (present | edits).items() if value is not None}
+        return replace(self, old=stored, new=fields or None)
+
+    def list_edited_fields(self, stored: Any) -> list[str]:
+        """For a change of a policy or of properties that has its old value."""
+        old, new = (self.setting.complete(value, stored) or {} for value in (self.old, self.new))
+        return [name for name in old | new if old.get(name) != new.get(name)]
 
 
 def level_of(scope: SettingScope) -> Literal["namespace", "topic"]:

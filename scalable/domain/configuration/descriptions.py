@@ -146,6 +146,21 @@ def _only_adds_actions(before: Any, after: Any) -> bool:
     return set((before or {}).get("actions", ())) <= set((after or {}).get("actions", ()))
 
 
+def describe_rival(action: str, before: Any, after: Any) -> str:
+    """Describe any audit event for a caller who may make the same change."""
+    if action in SETTING_ACTIONS:
+        return _describe_settings(action, before or {}, after or {}, with_values=True)
+
+    known = RESOURCE_ACTIONS.get(action) or CLUSTER_ACTIONS.get(action)
+    title = known.title if known else action.replace(".", ": ").replace("_", " ").capitalize()
+    if not (before and after) or action.startswith(("subscription.", "topic.pause")):
+        return title  # The values of these are offsets and timestamps.
+
+    names = [name for name in _list_changed_fields(before, after) if name in before or after[name]]
+    described = [name + _describe_values(None, before.get(name), after.get(name)) for name in names]
+    return ", ".join([title, *described[:MAX_LISTED_FIELDS]])
+
+
 def _list_changed_fields(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
     return sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
 

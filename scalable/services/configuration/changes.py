@@ -29,12 +29,14 @@ from scalable.domain.errors import (
     TopicExists,
 )
 from scalable.domain.names import TopicName
-from scalable.services import audit
+from scalable.services import audit, preconditions
 from scalable.services.configuration import checks, in_pulsar, setters
+from scalable.services.configuration.conflicts import explain_conflict, find_cause
 from scalable.services.configuration.settings import read_values
 from scalable.services.effects.preview import find_effects
 
 APPLY_ACTION = "configuration.apply"
+MAX_EXPLAINED_CONFLICTS = 20
 SECONDS_PER_CALL = 15.0
 """The time limit for applying a list. It is shorter than the clients' request timeout."""
 
@@ -48,6 +50,8 @@ class Outcome:
     old_text: str
     new_text: str
     effects: Sequence[Effect] = ()
+    changed_by: str | None = None
+    """Who has caused a conflict, if that is known."""
 
     @property
     def is_harmful(self) -> bool:
@@ -69,6 +73,11 @@ def preview(*, changes: Sequence[Change], subject: Subject, is_observer: bool = 
     """
     outcomes, before, after = _prepare(changes, subject, is_observer=is_observer)
     _count_effects(outcomes, before, after, subject)
+
+    conflicts = [outcome for outcome in outcomes if outcome.status == "conflict" and not is_observer]
+    for outcome in conflicts[:MAX_EXPLAINED_CONFLICTS]:
+        if event := find_cause(outcome.change, before):
+            outcome.changed_by = preconditions.name_actor(event)
     return Report(outcomes)
 
 
@@ -82,7 +91,7 @@ def apply(*, changes: Sequence[Change], subject: Subject, allow_disruption: bool
     for index, outcome in enumerate(outcomes):
         if outcome.status == "conflict":
             with blame(index):
-                raise _explain_conflict(outcome.change, before)
+                raise explain_conflict(outcome.change, before)
 
     _count_effects(outcomes, before, after, subject)
     if not allow_disruption:
@@ -132,6 +141,7 @@ def _prepare(
             valid[change.address] = change.validated()
 
     before = read_values(valid)
+    valid = {address: change.merged(before.get(address)) for address, change in valid.items()}
     after = before.after(valid.values())
 
     outcomes = []
@@ -197,10 +207,11 @@ def _apply_one(change: Change, pending: Sequence[Change], subject: Subject) -> S
     with transaction.atomic():
         setters.lock(change)
         present = read_values([change.address])
+        change = change.merged(present.get(change.address))
 
         status = present.judge(change)
         if status == "conflict":
-            raise _explain_conflict(change, present)
+            raise explain_conflict(change, present)
         if status == "unchanged":
             return status
 
@@ -215,11 +226,3 @@ def _apply_one(change: Change, pending: Sequence[Change], subject: Subject) -> S
     # Joining key ranges reads messages, which must not happen under the topic's lock.
     setters.write(change, subject)
     return "applied"
-
-
-def _explain_conflict(change: Change, present: Configuration) -> ChangeConflict:
-    if change.incarnation in {None, present.ids.get(change.scope)}:
-        problem = f"someone has changed it to {present.describe(change.address)}"
-    else:
-        problem = "the topic has been deleted or recreated"
-    return ChangeConflict(change=str(change), problem=problem)

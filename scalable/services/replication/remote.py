@@ -13,7 +13,13 @@ from scalable.client.admin.http import namespace_path, topic_path
 from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rule_path
 from scalable.client.credentials import validate_token
 from scalable.domain.access import Permission
-from scalable.domain.errors import AlreadyExists, PeerInvalid, ReplicationNotFound, TopicNotFound
+from scalable.domain.errors import (
+    AlreadyExists,
+    ChangeConflict,
+    PeerInvalid,
+    ReplicationNotFound,
+    TopicNotFound,
+)
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.replication import MAX_PEERS
 from scalable.domain.validity import Validity
@@ -24,6 +30,7 @@ from scalable.metadata.topics import TopicRecord
 from scalable.services import certificates
 from scalable.utils.threads import release_before_waiting
 from scalable.utils.tls import load_client_certificate
+from scalable.wire.preconditions import PRECONDITION_HEADER, SNAPSHOT_HEADER, SNAPSHOT_PREFERENCE
 from scalable.wire.transport import client_context
 
 # Connections
@@ -71,6 +78,7 @@ def read_token_validity(peer: PeerRecord) -> Validity | None:
 T = TypeVar("T")
 
 TIMEOUT_SECONDS = 12
+MAX_SNAPSHOT_CHARACTERS = 8_000
 MAX_RESPONSE_BYTES = 4 * 2**20
 _CHECK_URL = "Use the URL of the peer's nodes, such as https://topics.example.com."
 _GRANT = "On the peer, grant the replicate permission to the token's role."
@@ -167,10 +175,19 @@ class RemotePeer:
         """Return the rule by which the peer replicates the scope to this installation, if it has one."""
         return self._find_rule(scope, self._find_own_name())
 
-    def remove_reverse(self, scope: SettingScope) -> None:
-        """Remove the peer's rule for this installation, if it has one."""
+    def take_snapshot(self) -> str | None:
+        """Return the peer's snapshot for `remove_reverse`, unless its release has none."""
+        _, headers = self._respond("GET", INSTALLATION_PATH, headers={"Prefer": SNAPSHOT_PREFERENCE})
+        return headers.get(SNAPSHOT_HEADER, "")[:MAX_SNAPSHOT_CHARACTERS] or None
+
+    def remove_reverse(self, scope: SettingScope, *, snapshot: str | None = None) -> None:
+        """Remove the peer's rule for this installation, if it has one.
+
+        Raises ChangeConflict if the rule has changed since the peer's `snapshot`.
+        """
         path = rule_path(scope, self._find_own_name())
-        self._request("DELETE", path, ignore=(ReplicationNotFound.code, TopicNotFound.code))
+        headers = {PRECONDITION_HEADER: snapshot} if snapshot else {}
+        self._respond("DELETE", path, headers=headers, ignore=(ReplicationNotFound.code, TopicNotFound.code))
 
     def _find_rule(self, scope: SettingScope, own_name: str) -> RemoteRule | None:
         # A namespace's rules come before those of its topics, so the first page has all that can apply.
@@ -221,8 +238,20 @@ class RemotePeer:
         return self._decode(self._request("GET", path), shape, status=200)
 
     def _request(self, method: str, path: str, *, body: object = None, ignore: tuple[str, ...] = ()) -> bytes:
+        content, _ = self._respond(method, path, headers={}, body=body, ignore=ignore)
+        return content
+
+    def _respond(
+        self,
+        method: str,
+        path: str,
+        *,
+        headers: dict[str, str],
+        body: object = None,
+        ignore: tuple[str, ...] = (),
+    ) -> tuple[bytes, httpx.Headers]:
         try:
-            status, content = self._exchange(method, path, body)
+            status, content, response_headers = self._exchange(method, path, body, headers)
         except (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as failure:
             remedy = "Check the URL, the network and the certificates."
             raise self._invalid("url", f"the request failed ({failure})", remedy) from None
@@ -231,11 +260,16 @@ class RemotePeer:
             raise self._invalid("token", "it rejected the token", "Use a valid token that the peer issued.")
         if status >= 300:
             error = self._decode(content, _Error, status=status)
+            if error.code == ChangeConflict.code:
+                reason = error.reason.replace(self.connection.token, "***").removesuffix(".")
+                raise ChangeConflict(change=f"the rule on {self.name}", problem=reason.partition(": ")[2])
             if error.code not in ignore:
                 raise self._invalid("url", f'it responded "{error.reason}"', f"On the peer: {error.hint}")
-        return content
+        return content, response_headers
 
-    def _exchange(self, method: str, path: str, body: object) -> tuple[int, bytes]:
+    def _exchange(
+        self, method: str, path: str, body: object, headers: dict[str, str]
+    ) -> tuple[int, bytes, httpx.Headers]:
         release_before_waiting()  # The peer may call back, and that request needs a connection too.
         deadline = time.monotonic() + TIMEOUT_SECONDS
         content = bytearray()
@@ -244,7 +278,11 @@ class RemotePeer:
             method,
             self.connection.url + path,
             json=body,
-            headers={"Authorization": f"Bearer {self.connection.token}", "Accept-Encoding": "identity"},
+            headers={
+                "Authorization": f"Bearer {self.connection.token}",
+                "Accept-Encoding": "identity",
+                **headers,
+            },
             verify=self.connection.ssl_context(),
             timeout=TIMEOUT_SECONDS,
             trust_env=False,
@@ -253,7 +291,7 @@ class RemotePeer:
                 content += chunk
                 if len(content) > MAX_RESPONSE_BYTES or time.monotonic() > deadline:
                     raise httpx.ReadError("the response is too large or too slow")
-        return response.status_code, bytes(content)
+        return response.status_code, bytes(content), response.headers
 
     def _decode(self, content: bytes, shape: type[T], *, status: int) -> T:
         try:

@@ -32,7 +32,7 @@ from scalable.metadata.replication import links, peers
 from scalable.metadata.replication import rules as rule_metadata
 from scalable.metadata.replication.links import LinkRecord, record_gap
 from scalable.metadata.replication.rules import RuleKey, RuleRecord
-from scalable.services import audit
+from scalable.services import audit, preconditions
 from scalable.services.replication.links import apply_rules
 from scalable.services.replication.remote import PeerConnection, RemotePeer
 from scalable.services.subscriptions.backlog import read_lags
@@ -64,6 +64,7 @@ def enable(
     """
     _check_enable(scope, peer, create_only=create_only)  # Refuse before the peer gets its opposite rule.
     if both_ways:
+        preconditions.check("replication.enable", scope, after={"peer": peer})
         _connect(peer).enable_reverse(scope, backlog_quota_bytes=backlog_quota_bytes)
 
     with transaction.atomic():
@@ -133,12 +134,20 @@ def preview_remove(*, scope: SettingScope, peer: str, both_ways: bool) -> list[R
     changes = [RuleChange(peer, scope.path, own.backlog_quota_bytes, None, is_paused=own.paused)]
 
     if both_ways:
-        reverse = _describe_reverse(scope, peer)
+        snapshot = _connect(peer).take_snapshot()
+        reverse = _describe_reverse(scope, peer)._replace(peer_snapshot=snapshot)
         changes.append(reverse._replace(new_quota_bytes=None) if reverse.scope == scope.path else reverse)
     return changes
 
 
-def remove(*, scope: SettingScope, peer: str, both_ways: bool = False, force: bool = False) -> None:
+def remove(
+    *,
+    scope: SettingScope,
+    peer: str,
+    both_ways: bool = False,
+    force: bool = False,
+    peer_snapshot: str | None = None,
+) -> None:
     """Remove a rule, and release the backlog of the topics that no other rule covers.
 
     Raises ReplicationNotFound, or ReplicationPending if there is such a backlog and `force` is not set.
@@ -147,7 +156,8 @@ def remove(*, scope: SettingScope, peer: str, both_ways: bool = False, force: bo
     if not force:
         _require_sent(scope, peer)
     if both_ways and _find_rule(scope, peer):
-        _connect(peer).remove_reverse(scope)
+        preconditions.check("replication.remove", scope, before={"peer": peer})
+        _connect(peer).remove_reverse(scope, snapshot=peer_snapshot)
 
     with transaction.atomic():
         key = _lock(scope, peer)

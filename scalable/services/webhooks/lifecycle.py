@@ -13,9 +13,9 @@ from scalable.domain.errors import InvalidParameter, WebhookConflict
 from scalable.domain.names import TOPIC_SCHEME, validate_part
 from scalable.domain.webhooks import SECRET_PREFIX, format_audit_target, is_within, split_name
 from scalable.metadata import access, namespaces, webhooks
-from scalable.metadata.clock import seconds_from_now
+from scalable.metadata.clock import database_now, milliseconds, seconds_from_now
 from scalable.metadata.webhooks import DeliveryRecord, WebhookRecord
-from scalable.services import audit
+from scalable.services import audit, preconditions
 from scalable.services.webhooks import origins
 
 MAX_WEBHOOKS = 50
@@ -125,9 +125,15 @@ def rotate_secret(*, name: str) -> str:
 
 
 @transaction.atomic
-def mute(*, name: str, seconds: float) -> None:
-    """Send nothing but tests for this long. 0 ends a mute."""
-    webhooks.update(_lock(name).webhook_id, muted_until=seconds_from_now(seconds) if seconds else None)
+def mute(*, name: str, seconds: float, keep_longer: bool = True) -> None:
+    """Send nothing but tests for this long. 0 ends a mute. With `keep_longer`, a later end stays."""
+    webhook = _lock(name)
+    until_ms = milliseconds(database_now()) + seconds * 1000
+    if seconds and keep_longer and until_ms <= (webhook.muted_until_ms or 0):
+        preconditions.check("webhook.mute", format_audit_target(name))
+        return
+
+    webhooks.update(webhook.webhook_id, muted_until=seconds_from_now(seconds) if seconds else None)
     audit.record("webhook.mute", format_audit_target(name), after={"seconds": seconds})
     events.publish(events.WebhookDue(name))
 

@@ -75,13 +75,17 @@ class SettingChange(TypedDict):
 
 
 class ChangeOutcome(TypedDict):
-    """What a change does. Apply `change` to get a conflict if someone else has changed the value since."""
+    """What a change does. Apply `change` to get a conflict if someone else has changed the value since.
+
+    In a preview, `changedBy` names who has caused a conflict, if that is known.
+    """
 
     change: SettingChange
     label: str
     oldText: str
     newText: str
     status: Literal["pending", "unchanged", "conflict", "applied", "failed"]
+    changedBy: str | None
     harmful: bool
     effects: list[Effect]
 

@@ -71,9 +71,13 @@ class RuleChange(TypedDict):
 
 
 class ReplicationPreview(TypedDict):
-    """The change of this installation's rule, and with `bothWays` that of the peer's opposite rule."""
+    """The change of this installation's rule, and with `bothWays` that of the peer's opposite rule.
+
+    `peerSnapshot` lets the removal of that rule depend on this preview.
+    """
 
     changes: list[RuleChange]
+    peerSnapshot: str | None
 
 
 class ReplicationGap(TypedDict):

@@ -11,6 +11,7 @@ import pytest
 from django.db import connection
 
 from scalable.domain.errors import (
+    ChangeConflict,
     LeaseLost,
     PeerInvalid,
     QuotaExceeded,
@@ -168,6 +169,26 @@ def test_both_ways_keeps_the_rule_of_the_peer(east: Site, west: Site, own_scope:
     assert removal.startswith("removes" if own_scope == TOPIC.path else "keeps")
     assert there.get_replication()["rules"] == own_rules
     assert here.get_replication()["rules"][0]["backlogQuotaBytes"] == 2**20
+
+
+def test_removal_both_ways_spares_a_rule_that_the_peer_has_changed_since_the_preview(
+    east: Site, west: Site
+) -> None:
+    here, there = connect(east), connect(west)
+    here.set_peer("west", url=west.url, token=mint_token(role="admin"))
+    there.set_peer("origin", url=east.url, token=mint_token(role="admin"))
+    here.enable_replication(NAMESPACE, "west", both_ways=True)
+    remove = partial(here.remove_replication, NAMESPACE, "west", both_ways=True)
+
+    stale: Any = remove(preview=True)
+    there.enable_replication(NAMESPACE, "origin", backlog_quota_bytes=2**30)
+    with pytest.raises(ChangeConflict, match="the rule on west: admin has changed it meanwhile"):
+        remove(peer_snapshot=stale["peerSnapshot"])
+    assert len(here.get_replication()["rules"]) == len(there.get_replication()["rules"]) == 1
+
+    fresh: Any = remove(preview=True)
+    remove(peer_snapshot=fresh["peerSnapshot"])
+    assert here.get_replication()["rules"] == there.get_replication()["rules"] == []
 
 
 def test_reserved_subscription_is_protected(east: Site, west: Site, link: Link) -> None:

@@ -52,7 +52,7 @@ async def test_attached_cluster(trials, pulsar_cluster, pulsar_namespace, closed
             (CLUSTER, r'"allows":\[(?!.*policies)'),
             bad=[({"namespaces": f"{pulsar_namespace}x"}, "Pulsar has no namespace")],
             again=Attempt(values={"[value=migrations]": True}),
-            late=Attempt("Someone else", {"[value=policies]": True}),
+            late=Attempt("has changed it", {"[value=policies]": True}),
         ),
         Form(
             f"/topics/{mirrors}/orders",
@@ -97,7 +97,7 @@ async def test_attached_cluster(trials, pulsar_cluster, pulsar_namespace, closed
             edit,
             {"namespaces": other_namespace},
             (CLUSTER, other_namespace),
-            late=Attempt("Someone else", {"namespaces": ""}),
+            late=Attempt("has changed it", {"namespaces": ""}),
         ),
         Form("/pulsar", ["Change", "Detach"], result=(CLUSTER, "DETACHING|404")),
     )

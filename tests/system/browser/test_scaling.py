@@ -59,8 +59,6 @@ async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(conso
     assert concurrent["maxSegments"] == 1
     console.call("POST", POLICY, concurrent)
     await click(page, "Save policy")
-    await expect(page.get_by_role("dialog")).to_contain_text("The policy changed during your review.")
-    await click(page, "Cancel", "Review and save", "Save policy")
     await expect(page.get_by_role("dialog")).to_be_hidden()
     assert console.call("GET", POLICY) == concurrent | {"maxSegments": 4}
 

@@ -12,7 +12,7 @@
  * @property {string} [status]
  */
 
-import { actionDialog, api, format, h, pill } from "../kit/index.js";
+import { actionDialog, format, h, pill } from "../kit/index.js";
 import { describePolicy } from "../scaling/policy_fields.js";
 
 const MAX_OPEN_EFFECTS = 10;
@@ -130,10 +130,3 @@ export function reviewDialog({ review, ...action }) {
     },
   });
 }
-
-/** The error of such an editor, if the value is no longer the one that it showed. */
-export const conflictError = (presentText) =>
-  new api.ApiError(409, {
-    reason: `Someone else has changed this to ${presentText}.`,
-    hint: "Nothing was saved. Close this dialog, and edit the new value.",
-  });

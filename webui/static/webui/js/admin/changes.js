@@ -47,6 +47,12 @@ const applyRequest = (report) => ({
   body: { changes: reportedChanges(report), allowDisruption: report.harmful },
 });
 
+/** Apply a short list without a preview. Throws ApiError. @param {any[]} changes */
+export async function applyChanges(changes, { allowDisruption = false } = {}) {
+  const report = await api.send({ method: "POST", path: PATH, body: { changes, allowDisruption } });
+  if (report.error) throw new api.ApiError(409, report.error);
+}
+
 /** @param {ChangeOptions & Partial<import("../kit/forms.js").Action>} options */
 export function changeDialog({ changes, notes, confirmText, alwaysConfirms, ...action }) {
   const progress = h("div", { class: "notice stack" });
@@ -72,7 +78,7 @@ export function changeDialog({ changes, notes, confirmText, alwaysConfirms, ...a
     render(progress);
     return [
       countOf(report, "conflict") > 0
-        ? conflictBanner(() => previewAgain(report.changes.map(acceptPresentValue)))
+        ? conflictBanner(report, () => previewAgain(report.changes.map(acceptPresentValue)))
         : retry?.failure && banner({ tone: "danger", text: retry.failure }),
       summarize(report),
       report.changes.length > 0 && changeList(report.changes),
@@ -154,10 +160,11 @@ async function applyAll(previewed, progress, isCancelled) {
   }
 }
 
-const conflictBanner = (onAccept) =>
+/** @param {Api.ChangeReport} report @param {() => void} onAccept */
+const conflictBanner = ({ changes }, onAccept) =>
   banner({
     tone: "warning",
-    title: "Someone else has changed this meanwhile.",
+    title: `${[...new Set(changes.flatMap(({ changedBy }) => changedBy ?? []))].join(", ") || "Someone else"} has changed this meanwhile.`,
     text: "The list shows the present value. Cancel to keep it.",
     actions: button("Replace it…", { onclick: onAccept }),
   });

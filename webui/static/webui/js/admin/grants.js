@@ -120,7 +120,8 @@ export function openGrant({ role, scope, actions = [], endsAtMs } = {}) {
       },
     ],
     review: (grant) => (grant.ttlSeconds ? reviewTemporary(grant, actions) : reviewGrant(grant, actions)),
-    request: (grant) => grantRequest(grant, actions),
+    request: (grant) => grantRequest(grant, actions.length === 0),
+    seen: actions,
     cli: (grant) => [
       ...["permissions", "grant", grant.scope, grant.role, ...grant.actions],
       ...(grant.ttlSeconds ? ["--for", `${grant.ttlSeconds}s`] : []),
@@ -159,9 +160,9 @@ async function reviewGrant(grant, shown) {
   };
 }
 
-/** The request fails if the role's grant is no longer the one that was `shown`. @returns {Api.Request} */
-function grantRequest({ role, scope, actions, ttlSeconds }, shown) {
-  const query = { ttlSeconds, ...(shown.length > 0 ? { expected: shown } : { createOnly: true }) };
+/** @returns {Api.Request} */
+function grantRequest({ role, scope, actions, ttlSeconds }, isNew) {
+  const query = { ttlSeconds, createOnly: isNew || null };
   return { method: "POST", path: scopePath(scope, "permissions", role), query, body: actions };
 }
 
@@ -184,6 +185,7 @@ function openRevoke({ role, scope, actions }) {
     description: `Role ${role} loses its grant on ${scope}, and any temporary one there. The server closes the connections that depend on it. Other grants still apply.`,
     review: () => reviewGrant({ role, scope, actions: [] }, actions),
     request: () => ({ method: "DELETE", path: scopePath(scope, "permissions", role) }),
+    seen: actions,
     cli: () => ["permissions", "revoke", scope, role],
     successMessage: "Revoked the grant.",
   });

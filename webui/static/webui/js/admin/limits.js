@@ -1,7 +1,7 @@
 /** The limits of a tenant or namespace, and their use. */
 
 import { api, button, byId, format, h, poll, render } from "../kit/index.js";
-import { conflictError, reviewDialog } from "./change_list.js";
+import { reviewDialog } from "./change_list.js";
 import { scopePath } from "./scopes.js";
 import { SIZE } from "./units.js";
 import { usageMeter } from "./usage.js";
@@ -139,12 +139,6 @@ function openEditor(scope, name, use) {
     return { change: { target: scope }, label, oldText, newText: describe(value), effects };
   }
 
-  async function send(values) {
-    const present = ownValue((await api.get(path)).limits[name]);
-    if (![ownValue(use), chosen(values)].includes(present)) throw conflictError(describe(present));
-    return api.send(request(values));
-  }
-
   reviewDialog({
     title: label,
     submitLabel: "Save",
@@ -172,7 +166,7 @@ function openEditor(scope, name, use) {
     isUnchanged: (values) => chosen(values) === ownValue(use),
     review,
     request,
-    send,
+    seen: use,
     cli: (values) =>
       values.mode === "default"
         ? ["limits", "remove", scope, "--only", name]

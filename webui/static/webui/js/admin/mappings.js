@@ -12,7 +12,6 @@ import {
   parseName,
   remoteTable,
 } from "../kit/index.js";
-import { conflictError } from "./change_list.js";
 import { openGrant } from "./grants.js";
 import { questionHeldRole } from "./role_questions.js";
 import { previewEndingTokens } from "./tokens.js";
@@ -67,21 +66,6 @@ function mappingMenu(mapping) {
   ]);
 }
 
-/** Saving would give back the access that someone else has taken away. @param {Api.RoleMapping} shown */
-async function requireUnchanged({ kind, name, role }, newRole) {
-  for (let offset = 0; offset !== null; ) {
-    const { mappings, nextOffset } = await api.get("roleMappings", { search: name, offset });
-    const latest = mappings.find((mapping) => mapping.kind === kind && mapping.name === name);
-    if (latest && [role, newRole].includes(latest.role)) return;
-    if (latest) throw conflictError(latest.role);
-    offset = nextOffset;
-  }
-  throw new api.ApiError(409, {
-    reason: "Someone else has removed this mapping.",
-    hint: "Nothing was saved.",
-  });
-}
-
 /** @param {Api.RoleMapping} [mapping] */
 export function openSetMapping(mapping) {
   const nameFields = [
@@ -118,20 +102,17 @@ export function openSetMapping(mapping) {
     preview: (values) => previewChange({ ...mapping, ...values }),
     isUnchanged: ({ role }) => role === mapping?.role,
     request,
-    ...(mapping && {
-      async send(values) {
-        await requireUnchanged(mapping, values.role);
-        return api.send(request(values));
-      },
-    }),
+    seen: mapping,
     cli: ({ kind = mapping.kind, name = mapping.name, role }) => ["mappings", "set", kind, name, role],
     successMessage: "Saved the mapping.",
   });
 }
 
 /** @param {Api.RoleMapping} mapping */
-function openRemoveMapping({ kind, name, role }) {
+function openRemoveMapping(mapping) {
+  const { kind, name, role } = mapping;
   actionDialog({
+    seen: mapping,
     title: "Remove mapping",
     description: `This takes the role ${role} from ${name}, closes its connections and revokes the tokens issued through it.`,
     danger: true,

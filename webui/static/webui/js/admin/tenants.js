@@ -1,7 +1,7 @@
 /** Dialogs that create, change and delete tenants and namespaces. */
 
 import { actionDialog, api, banner, h, mergeItems, pageUrl, parseList, parseName } from "../kit/index.js";
-import { conflictError, reviewDialog } from "./change_list.js";
+import { reviewDialog } from "./change_list.js";
 import { describeNamespaceDependents, whenLoaded } from "./dependents.js";
 import { parseGrantee } from "./grants.js";
 import { questionRoles } from "./role_questions.js";
@@ -77,19 +77,13 @@ export function openAdminRoles(tenant, roles) {
     };
   }
 
-  async function send(values) {
-    const latest = describe((await api.get(path)).adminRoles);
-    if (latest !== describe(reviewed)) throw conflictError(latest);
-    return api.send(request(values));
-  }
-
   reviewDialog({
     title: `Edit tenant ${tenant}`,
     submitLabel: "Save",
     fields: [{ ...adminRolesField(roles), errorCodes: ["invalid_name"] }],
     review,
     request,
-    send,
+    seen: () => reviewed,
     cli: ({ adminRoles }) => [
       "tenants",
       "update",

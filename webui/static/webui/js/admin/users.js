@@ -191,6 +191,7 @@ function openChangeStatus(user) {
       return null;
     },
     request: (values) => userRequest("POST", user.username, editedFields(user, values)),
+    seen: user,
     cli: ({ active, superuser, keepIssued }) => [
       "users",
       "update",
@@ -204,13 +205,15 @@ function openChangeStatus(user) {
 }
 
 /** @param {Api.User} user */
-function openDeleteUser({ username, role }) {
+function openDeleteUser(user) {
+  const { username, role } = user;
   actionDialog({
     title: "Delete user",
     description: `This logs ${username} out and revokes all grants and tokens of ${role}, and the tokens that the user issued for others. To keep those, change the user's status first.`,
     preview: () => previewChange(username, "delete"),
     confirmText: username,
     request: () => userRequest("DELETE", username),
+    seen: user,
     cli: () => ["users", "delete", username],
     successMessage: "Deleted the user.",
   });

@@ -162,6 +162,7 @@ export function openWebhook(webhook) {
     ],
     request: (values) => request({ ...values, url: values.url && "URL" }),
     send: (values) => api.send(request(values)),
+    seen: webhook,
     cli: ({ owner, name, url, format, scope, kinds }) => [
       ...["webhooks", webhook ? "update" : "create", fullName({ owner, name })],
       ...["--format", format, "--scope", scope || "/"],
@@ -197,12 +198,14 @@ function showSecret({ name, secret }) {
 }
 
 /** @param {{name: string}} webhook */
-export function openRotateSecret({ name }, title = "Replace secret") {
+export function openRotateSecret(webhook, title = "Replace secret") {
+  const { name } = webhook;
   actionDialog({
     title,
     danger: true,
     description: `From now on, only the new secret verifies the requests of ${name}. The server retries a rejected request for about 15 minutes.`,
     request: () => ({ method: "POST", path: webhookPath(name, "secret") }),
+    seen: webhook,
     cli: () => ["webhooks", "rotate-secret", name],
     onSuccess: showSecret,
   });
@@ -215,8 +218,16 @@ export const muteRequest = (name, seconds) => ({
   body: { seconds },
 });
 
+/** The server takes 0 for the end of a mute. @param {string} text */
+function parseMute(text) {
+  const seconds = DURATION.parse(text);
+  if (seconds < 1) throw new Error("Enter at least 1 s.");
+  return seconds;
+}
+
 /** @param {Api.Webhook} webhook */
-export function openMute({ name }) {
+export function openMute(webhook) {
+  const { name } = webhook;
   actionDialog({
     title: `Mute ${name}`,
     submitLabel: "Mute",
@@ -228,23 +239,26 @@ export function openMute({ name }) {
         required: true,
         value: "1 h",
         help: `For example, ${DURATION.example}.`,
-        parse: DURATION.parse,
+        parse: parseMute,
         formatLimit: DURATION.format,
       },
     ],
     request: ({ seconds }) => muteRequest(name, seconds),
+    seen: webhook,
     cli: ({ seconds }) => ["webhooks", "mute", name, `${seconds}s`],
     successMessage: `Muted ${name}.`,
   });
 }
 
 /** @param {Api.Webhook} webhook */
-export function openDeleteWebhook({ name }) {
+export function openDeleteWebhook(webhook) {
+  const { name } = webhook;
   actionDialog({
     title: "Delete webhook",
     description: "This also deletes its log and the notifications that it has not sent yet.",
     confirmText: name,
     request: () => ({ method: "DELETE", path: webhookPath(name) }),
+    seen: webhook,
     cli: () => ["webhooks", "delete", name],
     successMessage: `Deleted ${name}.`,
   });

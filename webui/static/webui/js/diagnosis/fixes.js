@@ -1,6 +1,5 @@
 /** The buttons that fix a problem, or lead to the page that does. */
 
-import { conflictError } from "../admin/change_list.js";
 import { scopeUrl } from "../admin/scopes.js";
 import {
   actionDialog,
@@ -8,7 +7,6 @@ import {
   button,
   can,
   config,
-  findConflicts,
   format,
   isAttached,
   pageUrl,
@@ -16,6 +14,7 @@ import {
   topicUrl,
 } from "../kit/index.js";
 import { openSkipLost } from "../messages/lost.js";
+import { savePolicy } from "../scaling/policy_review.js";
 import { resumeWritesButton } from "../topic/resume_writes.js";
 import { lagFixes } from "./lag.js";
 
@@ -198,28 +197,14 @@ async function raiseLimit(topic) {
 }
 
 async function changePolicy(topic, action, fixedValues = {}) {
-  const path = api.path("scalable", topic, "autoScalePolicy");
-  /** @returns {Api.Request} */
-  const request = (override, values) => ({
-    method: "POST",
-    path,
-    body: { ...override, ...fixedValues, ...values },
-  });
-  const shown = await read(path);
+  const shown = await read(api.path("scalable", topic, "autoScalePolicy"));
   if (shown === undefined || document.querySelector("dialog[open]")) return;
   actionDialog({
     ...action,
     permission: "admin",
     scope: topic,
     description: "The rest of the topic's autoscaling policy stays the same.",
-    request: (values) => request(shown, values),
-    // The request replaces the whole override, which may have changed while the dialog was open.
-    async send(values) {
-      const latest = await api.get(path);
-      const [conflict] = findConflicts(shown ?? {}, values, latest ?? {});
-      if (conflict) throw conflictError(latest?.[conflict] ?? "the inherited value");
-      return api.send(request(latest, values));
-    },
+    ...savePolicy(topic, shown, (values) => ({ ...fixedValues, ...values })),
     cli: (values) => [
       "autoscale",
       "set-policy",

@@ -1,6 +1,7 @@
 /** The REST client. See `webui/api.d.ts` for its types. */
 
 import { config } from "./session.js";
+import { beginRequest } from "./snapshots.js";
 import { encodeName, rootUrl } from "./url.js";
 
 const READ_TIMEOUT_MS = 20_000;
@@ -93,20 +94,14 @@ export function exchange(request) {
 }
 
 /** @param {Api.Request} request */
-async function transmit({
-  method = "GET",
-  base,
-  path,
-  query,
-  body,
-  bodyText = JSON.stringify(body),
-  headers,
-  timeoutMs,
-}) {
+async function transmit(request) {
+  const { method = "GET", base, path, query, body, bodyText = JSON.stringify(body), timeoutMs } = request;
   if (path.split("/").some((part) => /^\.{0,2}$/.test(part))) {
     // The browser would resolve these and send the request to a different resource.
     throw new ApiError(400, { code: "invalid_name", reason: "A name cannot be empty, '.' or '..'." });
   }
+
+  const { headers, finish } = beginRequest(request);
   let response, text, content;
   try {
     response = await fetch(url(path, query, base), {
@@ -131,6 +126,7 @@ async function transmit({
     throw new ApiError(0, { reason: "The server did not respond.", hint });
   }
 
+  finish(response.headers, content);
   checkResponse(method, response, content);
   return { status: response.status, headers: response.headers, body: content, text };
 }

@@ -42,6 +42,7 @@ import * as format from "./format.js";
 import { actionDialog, wasDeleted } from "./forms.js";
 import { live } from "./live.js";
 import { sendOnce } from "./send_once.js";
+import { canOverrule, findOldest } from "./snapshots.js";
 
 const MAX_NAMED_NAMESPACES = 12;
 /** The change may have been made, and a second clearing would also skip the newer messages. */
@@ -146,6 +147,8 @@ class BulkRun {
   skipped = new Map();
   notes = new Map();
   isHarmful = false;
+  /** The first error of the last attempt that the user may overrule. @type {?api.ApiError} */
+  conflict = null;
   #latestPreview = 0;
   #rowPreviews = new Map();
   #send = sendOnce(api.send);
@@ -171,7 +174,7 @@ class BulkRun {
   }
 
   get remaining() {
-    return this.rows.filter((row) => !this.done.has(row));
+    return this.rows.filter((row) => !this.done.has(row) && !this.skipped.has(row));
   }
 
   get sendable() {
@@ -214,6 +217,7 @@ class BulkRun {
   async send(values, onProgress, isCancelled) {
     const { send = (row) => this.#send(this.requestFor(row, values)) } = this.action;
     for (const row of this.sendable) this.errors.delete(row);
+    this.conflict = null;
     onProgress();
 
     await mapLimited(this.sendable, async (row) => {
@@ -226,6 +230,8 @@ class BulkRun {
         if (wasDeleted(this.requestFor(row, values), error)) this.done.add(row);
         else this.errors.set(row, explainError(error, this.action.fields));
         if (error.code === OUTCOME_UNKNOWN) this.unconfirmed.add(row);
+        if (error.fields.gone) this.skipped.set(row, error.reason);
+        if (canOverrule(error)) this.conflict ??= error;
       }
       onProgress();
     });
@@ -234,7 +240,7 @@ class BulkRun {
   /** Return a list item for each row, with the exceptions first. */
   describeRows() {
     const others = this.rows.filter((row) => !this.errors.has(row));
-    return [...this.errors.keys(), ...this.skipped.keys(), ...others].map((row) =>
+    return [...new Set([...this.errors.keys(), ...this.skipped.keys(), ...others])].map((row) =>
       h("li", {}, h("span", {}, this.bulk.name(row)), this.#describeOutcome(row)),
     );
   }
@@ -365,9 +371,17 @@ function openAction(run, onFinish) {
     await run.send(values, drawSoon, () => !dialog.open);
     draw();
     onFinish(run);
-    if (run.remaining.length === 0) return;
+    if (run.done.size === rows.length) return;
 
     live.refresh();
+    if (run.conflict) {
+      const reason = `Not done for ${format.count(rows.length - run.done.size, bulk.noun)}. Someone else has made a change meanwhile.`;
+      throw new api.ApiError(409, { ...run.conflict, reason });
+    }
+    if (run.remaining.length === 0) {
+      const reason = `Not done for ${format.count(rows.length - run.done.size, bulk.noun)}.`;
+      throw new api.ApiError(409, { reason, hint: "See the list." });
+    }
     if (run.sendable.length === 0) {
       const reason = `The outcome is unknown for ${format.count(run.remaining.length, bulk.noun)}.`;
       throw new api.ApiError(409, { reason, hint: "This dialog does not repeat the request." });
@@ -386,6 +400,7 @@ function openAction(run, onFinish) {
     confirmText: action.danger || doubt ? counted : () => (run.isHarmful ? counted : null),
     request: (values) => run.requestFor(rows[0], values),
     send: sendAll,
+    seenUnlessPreviewed: findOldest(rows),
   });
 
   dialog.classList.add("bulk");

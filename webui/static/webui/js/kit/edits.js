@@ -11,22 +11,8 @@ export const editedFields = (shown, edited) =>
     Object.entries(edited).filter(([name, value]) => comparable(value) !== comparable(shown[name])),
   );
 
-/** Return the names of the `edits` that would replace someone else's different value. */
-export const findConflicts = (shown, edits, latest) =>
-  Object.keys(edits).filter(
-    (name) => ![shown[name], edits[name]].map(comparable).includes(comparable(latest[name])),
-  );
-
 /** Apply the user's additions and removals to the latest list. */
 export function mergeItems(shown, edited, latest) {
   const kept = latest.filter((item) => edited.includes(item) || !shown.includes(item));
   return [...new Set([...kept, ...edited.filter((item) => !shown.includes(item))])];
-}
-
-/** Apply the user's additions, changes and removals to the latest object. */
-export function mergeFields(shown, edited, latest) {
-  const kept = Object.entries(latest).filter(
-    ([name]) => Object.hasOwn(edited, name) || !Object.hasOwn(shown, name),
-  );
-  return { ...Object.fromEntries(kept), ...editedFields(shown, edited) };
 }

@@ -21,6 +21,10 @@
  *   requests.
  * @property {(values: any) => boolean} [isUnchanged] If true, nothing is sent, because the request could
  *   only undo someone else's change.
+ * @property {any} [seen] The response or row that a dialog begins with, or a function that returns it. The
+ *   server refuses the change if it would undo one since that was loaded. The default is the dialog's first
+ *   preview, or else `seenUnlessPreviewed`, or else the page's latest response.
+ * @property {any} [seenUnlessPreviewed]
  * @property {any} [buttons] Further buttons, before the submit button.
  * @property {string} [successMessage]
  * @property {(response: any, values: any) => void} [onSuccess] All polls reload afterwards.
@@ -34,6 +38,7 @@ import { createField } from "./fields.js";
 import { FormState } from "./form_state.js";
 import { live } from "./live.js";
 import { sendOnce } from "./send_once.js";
+import { canOverrule, Precondition } from "./snapshots.js";
 import { debounce } from "./url.js";
 
 export { explainError } from "./error_text.js";
@@ -57,7 +62,8 @@ const asDeletedError = ({ reason }) =>
  * @param {Action & {title: string, wide?: boolean, cancelLabel?: string}} action
  */
 export function actionDialog({ title, wide, cancelLabel = "Cancel", ...action }) {
-  const content = actionForm({
+  /** @type {Action} */
+  const inDialog = {
     submitLabel: title,
     ...action,
     buttons: [button(cancelLabel, { onclick: () => dialog.close() }), action.buttons],
@@ -65,13 +71,17 @@ export function actionDialog({ title, wide, cancelLabel = "Cancel", ...action })
       dialog.close();
       action.onSuccess?.(response, values);
     },
-  });
+  };
+  const content = actionForm(inDialog, new Precondition(action));
   const dialog = openDialog({ title, content, wide });
   return dialog;
 }
 
-/** Return a form element. Mount it with `append` or `replaceChildren`. @param {Action} action */
-export function actionForm(action) {
+/**
+ * Return a form element. Mount it with `append` or `replaceChildren`.
+ * @param {Action} action @param {Precondition} [precondition]
+ */
+export function actionForm(action, precondition) {
   const sendRequest = sendOnce(api.send);
   const { permission, scope, confirmText, send = (values) => sendRequest(action.request(values)) } = action;
   const fields = (action.fields ?? []).map(createField);
@@ -113,9 +123,25 @@ export function actionForm(action) {
 
   function showError(error) {
     if (!(error instanceof api.ApiError)) reportError(error);
+    if (precondition && canOverrule(error)) return showConflict(error);
+
     const matching = fields.filter((field) => field.matches(error));
     for (const field of matching) field.setError(explainError(error, fields, field));
     if (matching.length === 0) render(problem, banner({ tone: "danger", text: explainError(error, fields) }));
+  }
+
+  /** Submitting again conflicts again, so that a second Enter cannot undo the colleague's change. */
+  function showConflict(error) {
+    function overrule() {
+      precondition?.accept(error);
+      clearErrors();
+      if (typeof confirmText === "string") askToConfirm(confirmText);
+      update();
+      submitButton.focus();
+    }
+
+    const actions = button("Continue anyway…", { onclick: overrule });
+    render(problem, banner({ tone: "warning", title: error.reason, text: "Cancel to keep it.", actions }));
   }
 
   function update() {
@@ -148,7 +174,8 @@ export function actionForm(action) {
     }
 
     try {
-      const content = await action.preview?.(values, update);
+      const load = async () => action.preview?.(values, update);
+      const content = await (precondition?.preview(load) ?? load());
       if (edit !== state.latestEdit) return;
       clearErrors();
       preview.classList.remove("stale");
@@ -212,7 +239,8 @@ export function actionForm(action) {
   async function apply(values) {
     try {
       const isUnchanged = action.isUnchanged?.(values);
-      const response = isUnchanged ? null : await send(values);
+      const sendValues = () => send(values);
+      const response = isUnchanged ? null : await (precondition?.apply(sendValues) ?? sendValues());
       if (isUnchanged) toast("You made no changes.", "accent");
       else if (action.successMessage) toast(action.successMessage);
       action.onSuccess?.(response, values);

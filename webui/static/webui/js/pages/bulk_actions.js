@@ -17,6 +17,7 @@ import {
   api,
   can,
   creationDeniedReason,
+  deniedReason,
   format,
   isAttached,
   mapLimited,
@@ -206,6 +207,9 @@ async function listSubscriptionNames(topic) {
   return subscriptions.map(({ name }) => name);
 }
 
+/** @param {Api.TopicSummary} topic */
+const lacksAdmin = (topic) => !can("admin", fullName(topic));
+
 /** @type {import("../kit/bulk.js").Bulk} */
 export const topicActions = {
   noun: "topic",
@@ -301,6 +305,8 @@ export const topicActions = {
       description:
         "This deletes the topics with all their messages, subscriptions and grants. You cannot undo this.",
       fields: [forceField("Disconnect their producers and consumers")],
+      disabledReason: (topics) => (topics.every(lacksAdmin) ? deniedReason("admin", fullName(topics[0])) : null),
+      skipReason: (topic) => lacksAdmin(topic) && "no admin permission",
       previewRow: async (topic) => ({ note: await describeDeletion(fullName(topic)).catch(describeUnknown) }),
       request: (topic, query) => ({
         method: "DELETE",

@@ -94,6 +94,7 @@ function actions(webhook) {
   const change = (label, options) => button(label, { ...asOwner(owner), ...options });
   /** @type {Api.Request} */
   const test = { method: "POST", path: webhookPath(name, "test") };
+  const unmute = { ...muteRequest(name, 0), seen: webhook };
   return h(
     "div",
     { class: "row nowrap form-buttons" },
@@ -101,7 +102,7 @@ function actions(webhook) {
       onclick: () => send(name, test, "Queued a test. The deliveries show its outcome."),
     }),
     webhook.mutedUntilMs
-      ? change("Unmute", { onclick: () => send(name, muteRequest(name, 0), `Unmuted ${name}.`) })
+      ? change("Unmute", { onclick: () => send(name, unmute, `Unmuted ${name}.`) })
       : change("Mute…", { onclick: () => openMute(webhook) }),
     menu("More", [
       change("Edit…", { onclick: () => openWebhook(webhook) }),

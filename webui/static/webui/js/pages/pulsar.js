@@ -1,6 +1,5 @@
 /** The attached Pulsar clusters. */
 
-import { conflictError } from "../admin/change_list.js";
 import {
   credentialBody,
   credentialFields,
@@ -17,7 +16,6 @@ import {
   byId,
   editedFields,
   emptyState,
-  findConflicts,
   format,
   h,
   localTable,
@@ -172,14 +170,6 @@ function openEdit(cluster) {
     body: { ...editsOf(values), ...credentialBody(values, cluster) },
   });
 
-  /** A list replaces the stored one, so it would take back a colleague's namespace or allowance. */
-  async function send(values) {
-    const latest = await api.get(path);
-    const [conflict] = findConflicts(cluster, editsOf(values), latest);
-    if (conflict) throw conflictError([latest[conflict]].flat().join(", ") || "none");
-    return api.send(request(values));
-  }
-
   actionDialog({
     title: `Edit ${cluster.name}`,
     submitLabel: "Save",
@@ -191,7 +181,8 @@ function openEdit(cluster) {
       return force ? cluster.name : null;
     },
     request: (values) => request(hideSecrets(values)),
-    send,
+    send: (values) => api.send(request(values)),
+    seen: cluster,
     cli: (values) => [
       "pulsar",
       "update",
@@ -224,6 +215,7 @@ function openDetach(cluster) {
     ],
     confirmText: name,
     request: (query) => ({ method: "DELETE", path: clusterPath(name), query }),
+    seen: cluster,
     cli: ({ force }) => ["pulsar", "detach", name, ...(force ? ["--force"] : [])],
     successMessage: "Started detaching the cluster.",
   });

@@ -8,19 +8,6 @@ const PEM_FILES = {
   clientKey: ["--client-key", "client.key"],
 };
 
-/**
- * Merging the changes instead could send the user's token to an address that the user has not seen.
- * @param {Partial<Api.Peer>} shown
- */
-async function requireUnchanged(name, shown) {
-  const latest = (await api.get("peers")).peers.find((peer) => peer.name === name);
-  if (["url", "caCertificate", "clientCertificate"].some((field) => latest?.[field] !== shown[field]))
-    throw new api.ApiError(409, {
-      reason: `Someone else has changed peer ${name}.`,
-      hint: "Reload the page, and edit the peer.",
-    });
-}
-
 /** @param {Partial<Api.Peer>} [peer] */
 export function openSetPeer(peer = {}) {
   /** @returns {Api.Request} */
@@ -77,10 +64,8 @@ export function openSetPeer(peer = {}) {
       pem("clientKey", "Client key", "Only for mutual TLS."),
     ],
     request: (values) => request({ ...values, token: "TOKEN", clientKey: values.clientKey && "KEY" }),
-    async send(values) {
-      if (peer.name) await requireUnchanged(values.name, peer);
-      return api.send(request(values));
-    },
+    send: (values) => api.send(request(values)),
+    seen: peer,
     cli: (values) => [
       "peers",
       "set",
@@ -93,7 +78,8 @@ export function openSetPeer(peer = {}) {
 }
 
 /** @param {Api.Peer} peer */
-export function openDeletePeer({ name }) {
+export function openDeletePeer(peer) {
+  const { name } = peer;
   actionDialog({
     title: "Delete peer",
     description: `${name} keeps its messages. It can still replicate to this installation until you revoke its token.`,
@@ -107,6 +93,7 @@ export function openDeletePeer({ name }) {
       },
     ],
     request: (query) => ({ method: "DELETE", path: api.path("peers", name), query }),
+    seen: peer,
     cli: ({ force }) => ["peers", "delete", name, ...(force ? ["--force"] : [])],
     successMessage: `Deleted ${name}.`,
   });

@@ -1,6 +1,6 @@
 /** Dialogs that enable, pause, resume and remove the replication of a namespace or topic. */
 
-import { conflictError, reviewDialog } from "../admin/change_list.js";
+import { reviewDialog } from "../admin/change_list.js";
 import { parseScope, scopeLevel, scopePath } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
 import { actionDialog, api, config, format, h } from "../kit/index.js";
@@ -27,24 +27,12 @@ function parseTarget(text) {
   return scope;
 }
 
-async function findRule({ scope, peer }) {
-  for (let offset = 0; offset !== null; ) {
-    const { rules, nextOffset } = await api.get("scalable-replication", {
-      [scopeLevel(scope)]: scope,
-      offset,
-    });
-    const found = rules.find((rule) => rule.scope === scope && rule.peer === peer);
-    if (found || rules.length === 0) return found;
-    offset = nextOffset;
-  }
-}
+/** @param {Api.Request} request @returns {Promise<Api.ReplicationPreview>} */
+const previewRules = (request) => api.send({ ...request, query: { ...request.query, preview: true } });
 
-/** Return what a request would do on the peer. @param {Api.Request} request @returns {Promise<string[]>} */
-async function previewOnPeer(request) {
-  /** @type {Api.ReplicationPreview} */
-  const { changes } = await api.send({ ...request, query: { ...request.query, preview: true } });
-  return changes.filter((change) => change.onPeer).map((change) => change.description);
-}
+/** @param {Api.ReplicationPreview} preview */
+const describePeerChanges = ({ changes }) =>
+  changes.filter((change) => change.onPeer).map((change) => change.description);
 
 /** @param {Api.ReplicationRule} [rule] */
 export function openEnable(peerNames, rule) {
@@ -58,23 +46,6 @@ export function openEnable(peerNames, rule) {
     timeoutMs: 60_000,
   });
 
-  async function send(values) {
-    if (!rule) return api.send(request(values));
-
-    const latest = await findRule(values);
-    if (!latest)
-      throw new api.ApiError(409, {
-        reason: "Someone else has removed this rule.",
-        hint: "Enable replication again if you need it.",
-      });
-    const isEdited = values.backlogQuotaBytes !== shownBytes;
-    if (isEdited && ![shownBytes, values.backlogQuotaBytes].includes(latest.backlogQuotaBytes))
-      throw conflictError(formatQuota(latest.backlogQuotaBytes));
-
-    const { backlogQuotaBytes } = isEdited ? values : latest;
-    return api.send(request({ ...values, backlogQuotaBytes }));
-  }
-
   const describe = ({ scope, peer, backlogQuotaBytes }) => ({
     change: { target: scope },
     label: `Backlog quota for ${peer}`,
@@ -87,16 +58,9 @@ export function openEnable(peerNames, rule) {
   });
 
   async function review(values) {
-    const existing = !rule && (await findRule(values));
-    if (existing)
-      throw new api.ApiError(409, {
-        code: "already_exists",
-        reason: `It already replicates to ${values.peer}, with the backlog quota ${formatQuota(existing.backlogQuotaBytes)}.`,
-        hint: "To change that, edit its rule.",
-      });
-
+    // For a new rule, the preview also finds one that exists already.
+    const onPeer = values.bothWays || !rule ? describePeerChanges(await previewRules(request(values))) : [];
     const outcome = describe(values);
-    const onPeer = values.bothWays ? await previewOnPeer(request(values)) : [];
     outcome.effects.push(...onPeer.map((description) => ({ harmful: false, description })));
     return outcome;
   }
@@ -142,7 +106,7 @@ export function openEnable(peerNames, rule) {
     ],
     review,
     request,
-    send,
+    seen: rule,
     cli: (values) =>
       command(
         "enable",
@@ -160,6 +124,7 @@ export function openPause(target) {
     title: "Pause replication",
     description: `Messages of ${target.scope} wait for ${target.peer}.`,
     request: () => ({ method: "POST", path: rulePath(target, "pause") }),
+    seen: target,
     cli: () => command("pause", target),
     successMessage: "Paused replication.",
   });
@@ -179,6 +144,7 @@ export function openResume(target) {
       },
     ],
     request: (query) => ({ method: "POST", path: rulePath(target, "resume"), query }),
+    seen: target,
     cli: ({ skipRejected }) => command("resume", target, skipRejected && "--skip-rejected"),
     successMessage: "Resumed replication.",
   });
@@ -197,13 +163,21 @@ export function openAcknowledgeGaps(target) {
 
 /** @param {Api.ReplicationRule} rule */
 export function openRemove(rule) {
+  /** @type {?string} */
+  let peerSnapshot = null;
   /** @returns {Api.Request} */
-  const request = (query) => ({ method: "DELETE", path: rulePath(rule), query, timeoutMs: 60_000 });
+  const request = (values) => ({
+    method: "DELETE",
+    path: rulePath(rule),
+    query: { ...values, peerSnapshot },
+    timeoutMs: 60_000,
+  });
 
   async function preview(values) {
     if (!values.bothWays) return null;
-    const onPeer = await previewOnPeer(request(values));
-    return onPeer.map((description) => h("p", {}, `${format.capitalize(description)}.`));
+    const previewed = await previewRules(request(values));
+    peerSnapshot = previewed.peerSnapshot;
+    return describePeerChanges(previewed).map((description) => h("p", {}, `${format.capitalize(description)}.`));
   }
 
   actionDialog({
@@ -216,6 +190,7 @@ export function openRemove(rule) {
     ],
     request,
     preview,
+    seen: rule,
     cli: ({ bothWays, force }) => command("remove", rule, bothWays && "--both-ways", force && "--force"),
     successMessage: "Removed the rule.",
   });

@@ -1,6 +1,7 @@
 /** The dialog that shows a policy's changes and saves them. */
 
-import { actionDialog, api, h } from "../kit/index.js";
+import { applyChanges } from "../admin/changes.js";
+import { actionDialog, h } from "../kit/index.js";
 import { cliPairs, describeValue, FIELDS, labelWithUnit, toText } from "./policy_fields.js";
 
 export const changedFields = (before, after) =>
@@ -14,19 +15,42 @@ const ignoredNote = (reason) =>
   reason && h("p", { class: "muted small" }, `Ignored. ${describeIgnored(reason)}`);
 
 /**
+ * Return the part of a dialog that saves some fields of a policy. The server keeps colleagues' other fields.
+ * @param {string} target @param {any} saved
+ * @param {(values: any) => object} listEdits An undefined field is removed.
+ * @returns {Pick<import("../kit/forms.js").Action, "request"|"send">}
+ */
+export function savePolicy(target, saved, listEdits) {
+  function changes(values) {
+    const edited = { ...saved, ...listEdits(values) };
+    // A change keeps the one-time windows unless it names them.
+    if (saved?.oneTimeSchedules) edited.oneTimeSchedules ??= [];
+    return [{ target, setting: "autoScalePolicy", old: saved, new: edited }];
+  }
+
+  return {
+    request: (values) => ({
+      method: "POST",
+      path: "configuration/changes",
+      body: { changes: changes(values), allowDisruption: true },
+    }),
+    send: (values) => applyChanges(changes(values), { allowDisruption: true }),
+  };
+}
+
+/**
  * Compare the draft with the `current` effective policy, including the fields that change through the
  * profile.
  * @param {import("./policy_form.js").PolicyTarget} target
  * @param {{saved: any, override: any, policy?: any}} draft @param {any} current
  */
-export function reviewPolicy({ name, path }, { saved, override, policy: proposed }, current) {
+export function reviewPolicy({ name }, { saved, override, policy: proposed }, current) {
   const changed = new Set([
     ...changedFields(saved, override),
     ...changedFields(current.policy, proposed.policy),
   ]);
   const inheritsAll = Object.keys(override).length === 0;
-  /** @type {Api.Request} */
-  const request = inheritsAll ? { method: "DELETE", path } : { method: "POST", path, body: override };
+  const edits = Object.fromEntries(changedFields(saved, override).map((field) => [field, override[field]]));
   actionDialog({
     title: `Change the policy of ${name}`,
     submitLabel: "Save policy",
@@ -58,20 +82,11 @@ export function reviewPolicy({ name, path }, { saved, override, policy: proposed
         ),
       ),
     ),
-    request: () => request,
+    ...savePolicy(name, saved, () => edits),
     cli: () =>
       inheritsAll
         ? ["autoscale", "remove-policy", name]
         : ["autoscale", "set-policy", name, ...cliPairs(override), "--replace"],
-    async send() {
-      if (changedFields(saved, (await api.get(path)) ?? {}).length > 0) {
-        throw new api.ApiError(409, {
-          reason: "The policy changed during your review.",
-          hint: "Cancel and review again. Your edits are kept.",
-        });
-      }
-      return api.send(request);
-    },
     successMessage: "Saved the autoscaling policy.",
   });
 }

@@ -178,6 +178,7 @@ function openEditor(existing, onSuccess) {
       "Topics split when the window opens, even if they are idle. Start a few minutes before the peak.",
     fields: [...(fixedScope ? [] : [SCOPE_FIELD]), ...windowFields(entry)],
     request,
+    seen: existing,
     submitsEarly: true,
     async preview(values) {
       /** @type {Api.ScalingWindowPreview} */
@@ -222,6 +223,7 @@ function openRemoval(entry) {
     danger: true,
     description: describeRemoval(entry),
     request: () => ({ method: "DELETE", path: path(entry.scope, entry.id) }),
+    seen: entry,
     cli: () => ["autoscale", "remove-schedule", entry.scope, entry.id],
     successMessage: "Removed the scaling window.",
   });

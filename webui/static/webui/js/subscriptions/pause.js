@@ -1,6 +1,5 @@
 /** Pause and resume subscriptions: the dialogs for one, the actions for several, and the state of a pause. */
 
-import { conflictError } from "../admin/change_list.js";
 import { actionDialog, api, banner, button, config, format, h, toast } from "../kit/index.js";
 import { describePause, isInternal } from "../stats/subscriptions.js";
 import { showResumePreview, toneOf, warningBanners } from "./pause_warnings.js";
@@ -101,23 +100,6 @@ const previewPause = (subscription, values, keepLonger = true) =>
 
 // One subscription
 
-/** @param {?{untilMs: ?number}} [pause] */
-function describeEnd(pause) {
-  if (!pause) return "no pause";
-  return `a pause until ${pause.untilMs ? format.dateTime(pause.untilMs) : "it is resumed"}`;
-}
-
-/**
- * A change of the end replaces any pause, so it could shorten a colleague's, or bring back one that has ended.
- * Throws ApiError unless the `latest` pause is the one that was shown, or the one that `values` ask for.
- * @param {?{untilMs: ?number}|undefined} shown @param {?{untilMs: ?number}|undefined} latest @param {any} values
- */
-export function requireSamePause(shown, latest, values) {
-  const present = describeEnd(latest);
-  if (![describeEnd(shown), describeEnd({ untilMs: pauseEnd(values) })].includes(present))
-    throw conflictError(present);
-}
-
 /** @param {Api.SubscriptionSummary} subscription */
 function openPause(subscription) {
   const { topic, name, pause } = subscription;
@@ -129,18 +111,10 @@ function openPause(subscription) {
     return warningBanners(warnings);
   }
 
-  const readPause = async () => (await api.get(api.subscriptionPath(topic, name))).pause;
-
-  async function saveEnd(values) {
-    requireSamePause(pause, await readPause(), values);
-    await api.send(pauseRequest(subscription, values, { keepLonger }));
-    toast(`Saved the pause of ${name}.`);
-  }
-
   async function begin(values) {
     const untilMs = pauseEnd(values);
     await api.send(pauseRequest(subscription, values, { keepLonger, untilMs }));
-    const stored = await readPause();
+    const { pause: stored } = await api.get(api.subscriptionPath(topic, name));
     reportPause(stored ? [stored] : [], untilMs, `Paused ${name}.`);
   }
 
@@ -151,7 +125,7 @@ function openPause(subscription) {
     description: !pause && `Subscription ${name} will receive no more messages. ${PAUSE_EFFECT}`,
     fields: pauseFields(pause?.untilMs),
     request: (values) => pauseRequest(subscription, values, { keepLonger }),
-    send: pause ? saveEnd : begin,
+    ...(pause ? { seen: subscription, successMessage: `Saved the pause of ${name}.` } : { send: begin }),
     preview,
     cli: (values) => [
       "subscriptions",

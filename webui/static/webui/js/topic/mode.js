@@ -1,5 +1,6 @@
 /** The dialog that shows or changes an attached topic's mode, and sets the retention that Manage needs. */
 
+import { applyChanges } from "../admin/changes.js";
 import { UNLIMITED } from "../admin/settings.js";
 import {
   actionDialog,
@@ -93,6 +94,7 @@ async function openChange(attachment) {
     submitsEarly: true,
     isUnchanged: (values) => values.mode === (topicMode ?? "inherit") && !offersRetention(values),
     request,
+    seen: attachment,
     async send(values) {
       if (offersRetention(values)) await setRetention(retention.own, values.retention, incarnation);
       return api.send(request(values));
@@ -128,14 +130,5 @@ function describeCover(retention) {
 /** Without `allowDisruption`, the server refuses to shorten a retention that somebody has set meanwhile. */
 async function setRetention(old, value, incarnation) {
   const change = { target: topic.name, setting: "retention", old, new: value, incarnation };
-  const report = await api.send({
-    method: "POST",
-    path: "configuration/changes",
-    body: { changes: [change] },
-  });
-  if (!report.complete)
-    throw new api.ApiError(
-      409,
-      report.error ?? { reason: "The retention has changed meanwhile.", hint: "Open this dialog again." },
-    );
+  await applyChanges([change]);
 }

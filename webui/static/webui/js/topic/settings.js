@@ -22,7 +22,6 @@ import {
   facts,
   format,
   h,
-  mergeFields,
   onAction,
   pageUrl,
   parsePairs,
@@ -64,13 +63,6 @@ function openProperties(current) {
         help: "Enter a JSON object with string values.",
       };
 
-  // Only the edited keys can conflict. For the others, the change expects what they are now.
-  async function changes({ properties: edited }) {
-    const latest = await api.get(topic.path("properties"));
-    const old = mergeFields(edited, current, latest);
-    return [{ target: topic.name, setting: "properties", old, new: mergeFields(current, edited, latest) }];
-  }
-
   changeDialog({
     title: "Edit properties",
     submitLabel: "Save",
@@ -84,7 +76,8 @@ function openProperties(current) {
         ...editor,
       },
     ],
-    changes,
+    changes: ({ properties }) => [{ target: topic.name, setting: "properties", old: current, new: properties }],
+    seen: current,
     cli: ({ properties }) => [
       "topics",
       "properties",

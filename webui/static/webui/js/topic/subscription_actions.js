@@ -312,11 +312,14 @@ async function openRoles(name) {
         required: true,
         value: current.join(", "),
         errorCodes: ["invalid_name"],
-        question: (roles) => questionRoles(roles.filter((role) => !current.includes(role))),
+        // The preview asks a superuser, because the server may tell only them which users exist.
+        question: async (roles) =>
+          can("superuser") ? null : questionRoles(roles.filter((role) => !current.includes(role))),
         help: "They also need the consume permission. * stands for every role that has it.",
       },
     ],
     changes,
+    seen: current,
     submitsEarly: true,
     cli: ({ roles }) => command("set-roles", name, ...roles),
     successMessage: `Saved ${name}.`,

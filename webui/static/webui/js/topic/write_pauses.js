@@ -9,7 +9,6 @@ import {
   parseList,
   poll,
   render,
-  toast,
   verbatim,
 } from "../kit/index.js";
 import { describePause } from "../stats/subscriptions.js";
@@ -18,7 +17,6 @@ import {
   pauseFields,
   pauseOptions,
   reportPause,
-  requireSamePause,
 } from "../subscriptions/pause.js";
 import { warningBanners } from "../subscriptions/pause_warnings.js";
 import { describeWrites, EVERYBODY, resumeWritesButton } from "./resume_writes.js";
@@ -65,14 +63,6 @@ export function openPauseWrites(topic, pause) {
   }
 
   /** @param {any} values */
-  async function saveEnd(values) {
-    const [latest] = await readPauses(values);
-    requireSamePause(pause, latest, values);
-    await api.send(request(values));
-    toast("Saved the pause.");
-  }
-
-  /** @param {any} values */
   async function begin(values) {
     const untilMs = pauseEnd(values);
     await api.send(request(values, { untilMs }));
@@ -105,7 +95,7 @@ export function openPauseWrites(topic, pause) {
       "Producers get an error, and must send those messages again later. Consumers continue, and open transactions can commit what they have stored.",
     fields: pause ? [...pauseFields(pause.untilMs), reason] : [roles, ...pauseFields(), reason],
     request: (values) => request(values),
-    send: pause ? saveEnd : begin,
+    ...(pause ? { seen: pause, successMessage: "Saved the pause." } : { send: begin }),
     preview: async (values) => showPreview(await api.send(request(values, { preview: true }))),
     cli: (/** @type {any} */ values) => [
       "writes",
