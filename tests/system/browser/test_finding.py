@@ -55,7 +55,7 @@ async def test_row_actions_stay_in_view(console):
         "state": "STALE",
         "reachable": False,
         "mode": "observe",
-        "allows": ["read"],
+        "allows": ["messages", "produce", "subscriptions", "topics", "policies"],
         "brokers": [],
         "topics": 0,
         "managedTopics": 0,
@@ -68,6 +68,8 @@ async def test_row_actions_stay_in_view(console):
     for size in (LAPTOP, PHONE):
         await console.page.set_viewport_size(size)
         await expect(console.page.get_by_role("button", name="Change", exact=True)).to_be_in_viewport(ratio=1)
+        table = console.page.locator("#clusters .table-scroll")
+        assert await table.evaluate("element => element.scrollWidth <= element.clientWidth")
     await console.screenshot("row-actions")
 
 
