@@ -59,6 +59,7 @@ async def download(console: Console, path: Path) -> Path:
     await console.open_topic("orders", "messages")
     await page.get_by_role("button", name="Download results").click()
     await page.get_by_label("Format").select_option(path.suffix.removeprefix("."))
+    assert "Only JSON Lines can be uploaded again" in await page.get_by_role("dialog").inner_text()
     await console.screenshot("download")
     async with page.expect_download() as started:
         await page.get_by_role("button", name="Download", exact=True).click()

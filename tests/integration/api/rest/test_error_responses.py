@@ -245,7 +245,13 @@ ON_A_TOPIC: list[ErrorCase] = [
     ("POST", "/autoScalePolicy", {"minSegments": 0}, 412, "policy_invalid"),
     ("POST", "/autoScalePolicy", {"maxSegments": 4, "minSegments": 8}, 412, "policy_invalid"),
     ("POST", "/autoScalePolicy", {"splitMsgRateInThreshold": 0}, 412, "policy_invalid"),
-    ("POST", "/autoScalePolicy", {"mergeMsgRateInThreshold": 20_000}, 412, "policy_invalid"),
+    (
+        "POST",
+        "/autoScalePolicy",
+        {"mergeMsgRateInThreshold": 20_000, "mergeTargetShare": 0},
+        412,
+        "policy_invalid",
+    ),
     # Messages and subscriptions.
     ("GET", "/segments/99/batches", None, 404, "segment_not_found"),
     ("GET", "/segments/1/batches?offset=-1", None, 400, "invalid_parameter"),

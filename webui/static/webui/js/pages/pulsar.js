@@ -362,7 +362,7 @@ const table = localTable(byId("clusters"), {
       label: "Topics",
       numeric: true,
       phoneLabel: true,
-      cell: (cluster) => [topicCount(cluster), note(`${format.number(cluster.managedTopics)} managed`)],
+      cell: (cluster) => [topicCount(cluster), note(`${format.number(cluster.managedTopics)}\u00a0managed`)],
     },
     {
       label: "Actions",
