@@ -12,11 +12,11 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from scalable.domain.reports.capacity import Resource
-from scalable.domain.reports.usage_history import ClusterStep, ExistingTopic, TopicDayUsage
+from scalable.domain.reports.capacity import COMPLETE_SHARE, Resource
+from scalable.domain.reports.periods import KEPT_DAYS
+from scalable.domain.reports.usage_history import DAY_MS, ClusterStep, ExistingTopic, TopicDayUsage
 from scalable.locations import delete_tree, list_names, read_bytes, write_bytes
 
-KEPT_DAYS = 90
 TOPICS_FILE = "topics.parquet"
 STEPS_FILE = "steps.parquet"
 LIMITS_FILE = "limits.parquet"
@@ -47,6 +47,7 @@ TOPIC_DAY_SCHEMA = pa.schema(
         ("hourly_storage_bytes", pa.list_(pa.int64())),
         ("is_incomplete", pa.bool_()),
         ("subscriptions", pa.list_(_SUBSCRIPTION_TYPE)),
+        ("properties", pa.map_(pa.string(), pa.string())),
     ]
 )
 STEP_SCHEMA = pa.schema(
@@ -73,6 +74,10 @@ class Coverage(msgspec.Struct, frozen=True, kw_only=True):
 
     observed_ms: int
     is_over: bool
+
+    @property
+    def is_complete(self) -> bool:
+        return self.is_over and self.observed_ms >= COMPLETE_SHARE * DAY_MS
 
 
 def day_location(location: str, day: date) -> str:
@@ -117,6 +122,22 @@ def read_coverage(location: str, day: date) -> Coverage | None:
         content = read_bytes(f"{day_location(location, day)}/{_COVERAGE_FILE}")
         return msgspec.json.decode(content, type=Coverage)
     except FileNotFoundError, msgspec.DecodeError:
+        return None
+
+
+def read_topics(location: str, day: date) -> list[TopicDayUsage] | None:
+    """Return a day's topics without their subscriptions, or None if the file is missing or corrupt."""
+    try:
+        content = read_bytes(f"{day_location(location, day)}/{TOPICS_FILE}")
+    except FileNotFoundError:
+        return None
+
+    # The content is in memory, so an OSError no longer comes from the storage.
+    try:
+        file = pq.ParquetFile(pa.BufferReader(content), page_checksum_verification=True)
+        columns = [name for name in TOPIC_DAY_SCHEMA.names if name != "subscriptions"]
+        return [TopicDayUsage(**row) for row in file.read(columns).to_pylist(maps_as_pydicts="strict")]
+    except OSError, TypeError, ValueError, pa.ArrowException:
         return None
 
 

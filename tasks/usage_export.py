@@ -9,7 +9,8 @@ from typing import TypeVar
 from scalable.domain.reports.usage_history import DAY_MS
 from scalable.domain.stats import MIN_GAP_MS
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.services.reports import usage_history
+from scalable.metadata.reports.periods import DayRecord
+from scalable.services.reports import periods, usage_history
 from spark import usage
 
 T = TypeVar("T")
@@ -44,6 +45,26 @@ def export_usage(location: str, *, on_progress: Callable[[], None] = lambda: Non
         )
 
     usage.delete_old_days(location)
+    import_days(location, on_progress=on_progress)
+
+
+def import_days(location: str, *, on_progress: Callable[[], None] = lambda: None) -> None:
+    """Store the exported days that the reports of periods lack, including those of earlier versions."""
+    finished_days = periods.list_finished_days()
+    for day in usage.list_days(location):
+        if day in finished_days:
+            continue
+
+        on_progress()
+        coverage = usage.read_coverage(location, day)
+        topics = usage.read_topics(location, day)
+        if coverage is not None and topics is not None:
+            periods.store_day(DayRecord(day, coverage.is_over, coverage.is_complete), topics)
+
+    for report in periods.list_uncopied_reports():
+        on_progress()
+        periods.copy_load(report)
+    periods.delete_old_days()
 
 
 def _with_progress(pages: Iterable[T], on_progress: Callable[[], None]) -> Iterator[T]:

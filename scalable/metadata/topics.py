@@ -34,12 +34,14 @@ from scalable.domain.errors import (
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.operations import OperationKind
 from scalable.domain.ranges import Ranges
+from scalable.domain.reports.capacity import Activity
 from scalable.domain.stats import Rates
 from scalable.domain.topics import Layout, Segment
 from scalable.metadata import autoscale, stats
 from scalable.metadata.autoscale import DecisionRecord
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.name_search import match_topic
+from scalable.metadata.reports.activity import filter_by_activity
 from scalable.metadata.retention import write_history
 from scalable.metadata.segments import (
     LAYOUT_SEGMENTS,
@@ -569,6 +571,8 @@ class TopicSummaryRecord:
     stats: ListedStats | None
     is_lagging: bool
     writes_paused: bool
+    own_retention_seconds: int | None
+    namespace_retention_seconds: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -578,12 +582,13 @@ class TopicFilter:
     search: str = ""
     properties: Mapping[str, str] = field(default_factory=dict)
     changing_layout: bool | None = None
+    activity: Activity | None = None
     sort: str = "name"
     descending: bool = False
 
     @property
     def is_filtered(self) -> bool:
-        return bool(self.search or self.properties or self.changing_layout is not None)
+        return bool(self.search or self.properties or self.activity or self.changing_layout is not None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -629,6 +634,8 @@ def _matching(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
         rows = rows.filter(properties__contains=dict(criteria.properties))
     if criteria.changing_layout is not None:
         rows = rows.filter(_unfinished() if criteria.changing_layout else ~_unfinished())
+    if criteria.activity:
+        rows = filter_by_activity(rows, criteria.activity)
     return rows
 
 
@@ -665,6 +672,8 @@ def _summary_record(row: Topic, decision: DecisionRecord | None, *, is_lagging: 
         stats=_to_stats(getattr(row, "stats", None)),
         is_lagging=is_lagging,
         writes_paused=row.writes_paused,  # type: ignore[attr-defined]
+        own_retention_seconds=row.retention_seconds,
+        namespace_retention_seconds=row.namespace.retention_seconds,
     )
 
 

@@ -47,6 +47,7 @@ from scalable.models.replication import (
 )
 from scalable.models.reports.capacity import CapacityOutlook, CapacityReport, CapacityUsage
 from scalable.models.reports.daily import DailyReport, LoadGap, TopicReport, TopicVerdict
+from scalable.models.reports.periods import RecordedDay, RecordedTopic, RecordedUsage
 from scalable.models.reports.usage_history import DeletedTopicStats, UsageStep
 from scalable.models.schemas import TopicSchema
 from scalable.models.stats import (
@@ -132,6 +133,9 @@ __all__ = [
     "PrunedSegment",
     "QuotaStamp",
     "RateBooking",
+    "RecordedDay",
+    "RecordedTopic",
+    "RecordedUsage",
     "Release",
     "ReplicationGap",
     "ReplicationLink",

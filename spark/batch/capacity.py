@@ -42,10 +42,7 @@ def write_report(session: SparkSession, location: str, *, day: date, created_at_
     if day not in exported:
         return False
 
-    days = tuple(
-        Day(recorded, is_complete=coverage.is_over and coverage.observed_ms >= COMPLETE_SHARE * DAY_MS)
-        for recorded, coverage in exported.items()
-    )
+    days = tuple(Day(recorded, is_complete=coverage.is_complete) for recorded, coverage in exported.items())
     period = Period(created_at_ms=created_at_ms, days=days)
 
     folders = [usage.day_location(location, recorded) for recorded in exported]

@@ -1,6 +1,6 @@
 """Builders for stored capacity reports. tests/system/spark checks the figures that Spark computes."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import date, timedelta
 from time import time_ns
 from typing import Any
@@ -15,7 +15,11 @@ from scalable.domain.reports.capacity import (
     ResourceKind,
     TopicUsage,
 )
-from scalable.services.reports import capacity, daily
+from scalable.domain.reports.usage_history import TopicDayUsage
+from scalable.metadata.clock import milliseconds
+from scalable.metadata.reports.periods import DayRecord
+from scalable.models import Topic
+from scalable.services.reports import capacity, daily, periods
 
 
 def list_days(count: int, *, age_days: int = 1) -> list[date]:
@@ -53,3 +57,32 @@ def store_capacity(
         topics=tuple(topics),
     )
     capacity.store_report(report=report)
+
+
+def store_recorded_day(
+    day: date, messages: Mapping[str, int], owners: Mapping[str, str] | None = None
+) -> None:
+    """Store a complete day of existing topics, by path. Each message has 100 bytes."""
+    topics = []
+    for path, count in messages.items():
+        tenant, namespace, name = path.split("/")
+        topic = Topic.objects.get(namespace__tenant=tenant, namespace__name=namespace, name=name)
+        owner = (owners or {}).get(path)
+        topics.append(
+            TopicDayUsage(
+                topic.pk,
+                tenant,
+                namespace,
+                name,
+                created_at_ms=milliseconds(topic.created_at),
+                is_watched=True,
+                messages_in=count,
+                bytes_in=100 * count,
+                messages_out=0,
+                bytes_out=0,
+                segment_hours=24,
+                hourly_storage_bytes=[1_000] * 24,
+                properties={"owner": owner} if owner else {},
+            )
+        )
+    periods.store_day(DayRecord(day, is_over=True, is_complete=True), topics)

@@ -54,11 +54,11 @@ def capture(node: LiveNode) -> None:
     with open_console(node.url, "owner", password) as context:
         page = context.new_page()
         page.goto(f"{node.url}/reports?by=namespace")
-        page.wait_for_selector("#unused tbody")
+        page.wait_for_selector("#usage tbody")
         page.wait_for_selector("#usage-chart [aria-label*=':']")
         page.wait_for_load_state("networkidle")
 
-        bottom = page.evaluate(BELOW, "#unused-card")
+        bottom = page.evaluate(BELOW, "#usage-card")
         page.set_viewport_size({"width": 1440, "height": bottom})
         page.evaluate(DRAWN)
 

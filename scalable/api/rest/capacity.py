@@ -80,8 +80,6 @@ def get_capacity_report(query: CapacityQuery, subject: Subject) -> rest.Capacity
         "comparedDays": report.compared_days,
         "tenantCount": counts.tenants,
         "namespaceCount": counts.namespaces,
-        "unusedTopicCount": counts.unused_topics,
-        "unreadTopicCount": counts.unread_topics,
         **_serialize_history(report, total, days),
     }
 
@@ -121,7 +119,7 @@ def export_outlooks(query: CapacityScopeQuery, subject: Subject) -> BinaryRespon
         fields: dict[str, object] = dict(_serialize_outlook(outlook, report.day))
         rows.append([str(report.day), *(fields[column] for column in OUTLOOK_COLUMNS)])
 
-    return _to_file(f"outlooks-{report.day}.csv", ("day", *OUTLOOK_COLUMNS), rows)
+    return to_csv_file(f"outlooks-{report.day}.csv", ("day", *OUTLOOK_COLUMNS), rows)
 
 
 def _serialize_outlook(outlook: Outlook, report_day: date) -> rest.ResourceOutlook:
@@ -134,9 +132,9 @@ def _serialize_outlook(outlook: Outlook, report_day: date) -> rest.ResourceOutlo
         "verdict": outlook.verdict,
         "summary": capacity_views.summarize(outlook, report_day),
         "fix": capacity_views.advise(outlook),
-        "used": _round(outlook.used),
-        "limit": _round(resource.limit),
-        "weeklyGrowth": _round(outlook.weekly_growth),
+        "used": round_known(outlook.used),
+        "limit": round_known(resource.limit),
+        "weeklyGrowth": round_known(outlook.weekly_growth),
         "daysLeft": outlook.days_left,
         "runsOutOn": str(runs_out_on) if runs_out_on else None,
         "earliestDays": outlook.earliest_days,
@@ -151,7 +149,7 @@ def _serialize_outlook(outlook: Outlook, report_day: date) -> rest.ResourceOutlo
         ],
         "nodes": resource.nodes,
         "busiestNode": resource.busiest_node,
-        "busiestNodeRatio": _round(resource.busiest_node_ratio),
+        "busiestNodeRatio": round_known(resource.busiest_node_ratio),
     }
 
 
@@ -215,7 +213,7 @@ def export_usage(query: UsageExportQuery, subject: Subject) -> BinaryResponse:
         rows.append([fields[column] for column in USAGE_COLUMNS])
 
     name = f"{query.activity or 'usage'}-by-{query.group_by}-{report.day}.csv"
-    return _to_file(name, USAGE_COLUMNS, rows)
+    return to_csv_file(name, USAGE_COLUMNS, rows)
 
 
 def _serialize_usage(report: ReportRecord, group: UsageGroup, days: Sequence[Usage]) -> rest.OwnerUsage:
@@ -238,7 +236,7 @@ def _serialize_history(report: ReportRecord, group: UsageGroup, days: Sequence[U
     changes: dict[str, float | None] = {}
     for measure, name in zip(MEASURES, Usage.__struct_fields__, strict=True):
         change = weekly_change(getattr(group.compared_week, name), getattr(group.previous_week, name))
-        changes[measure] = _round(change)
+        changes[measure] = round_known(change)
     if last_incomplete_day > report.day - 2 * WEEK:
         changes |= dict.fromkeys(TRAFFIC_MEASURES)
 
@@ -299,7 +297,7 @@ def export_consumer_hours(query: CapacityScopeQuery, subject: Subject) -> Binary
         fields: dict[str, object] = dict(_serialize_application(usage))
         rows.append([str(report.day), *(fields[column] for column in CONSUMER_COLUMNS)])
 
-    return _to_file(f"consumers-{report.day}.csv", ("day", *CONSUMER_COLUMNS), rows)
+    return to_csv_file(f"consumers-{report.day}.csv", ("day", *CONSUMER_COLUMNS), rows)
 
 
 def _serialize_application(usage: ApplicationUsage) -> rest.ConsumerHours:
@@ -314,10 +312,10 @@ def _serialize_application(usage: ApplicationUsage) -> rest.ConsumerHours:
     }
 
 
-def _round(value: float | None) -> float | None:
+def round_known(value: float | None) -> float | None:
     return None if value is None else round(value, DECIMALS)
 
 
-def _to_file(name: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> BinaryResponse:
+def to_csv_file(name: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> BinaryResponse:
     headers = {"Content-Disposition": f'attachment; filename="{name}"'}
     return BinaryResponse(encode_csv(columns, rows), content_type=BINARY_TYPE, headers=headers)

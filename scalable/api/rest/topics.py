@@ -28,10 +28,12 @@ from scalable.api.rest.router import Reply, Router
 from scalable.api.rest.waiting import retry_while_claimed, retry_while_in_use
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.capabilities import Capability
+from scalable.domain.configuration.settings import RETENTION
 from scalable.domain.contacts import Contact
 from scalable.domain.diagnosis.problems import StatusFilter
 from scalable.domain.errors import (
     ChangeConflict,
+    ActivityUnknown,
     ClassicNameTaken,
     EpochMismatch,
     InvalidFilter,
@@ -52,8 +54,10 @@ from scalable.domain.errors import (
     TopicProtected,
 )
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash, segment_hash
-from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.names import NamespaceName, TopicName, is_attached
 from scalable.domain.properties import KEPT_PROPERTIES, Properties, merge_properties
+from scalable.domain.reports.capacity import Activity
+from scalable.domain.retention import resolve
 from scalable.domain.subscriptions.dead_letters import is_dead_letter_topic
 from scalable.metadata.contacts import read_contacts
 from scalable.metadata.segments import PrunedSegmentRecord
@@ -62,6 +66,7 @@ from scalable.services import capabilities
 from scalable.services.access import grants
 from scalable.services.backends.factory import backend_for
 from scalable.services.diagnosis.reports import Status, read_topic_statuses
+from scalable.services.policies import get_default
 from scalable.services.stats import segments as segment_stats
 from scalable.services.stats.segments import AnySegment, KeyLocation, KeyReading, Lineage
 from scalable.services.topics import lifecycle as topics
@@ -115,11 +120,13 @@ class ListSummariesQuery(PageQuery):
 
     `sort=rate` uses the last load report. `published` and `delivered` use the rates in `stats`.
     `sort=match` puts the topics whose name equals the search first.
+    `activity` keeps the topics that are known to be `unused` for a week, or written but `unread`.
     """
 
     search: Annotated[str, Meta(max_length=255, pattern=r"^[^\x00]*$")] = ""
     property: list[str] = []
     state: rest.TopicState | None = None
+    activity: Activity | None = None
     sort: Literal[
         "name", "created", "segments", "rate", "published", "delivered", "backlog", "lag", "storage", "match"
     ] = "name"
@@ -130,7 +137,7 @@ class ListSummariesQuery(PageQuery):
 @api.get(
     "admin/v2/scalable-topics/<str:tenant>/<str:namespace>",
     Permission.LOOKUP,
-    errors=[NamespaceNotFound, InvalidFilter],
+    errors=[NamespaceNotFound, InvalidFilter, ActivityUnknown],
     attached=True,
 )
 def list_topic_summaries(namespace: NamespaceName, query: ListSummariesQuery) -> rest.TopicSummaryPage:
@@ -146,6 +153,7 @@ def parse_criteria(query: ListSummariesQuery) -> topics.TopicFilter:
         search=query.search,
         properties=parse_filters(query.property),
         changing_layout=None if query.state is None else query.state == "RESHAPING",
+        activity=query.activity,
         sort=query.sort,
         descending=query.descending,
     )
@@ -180,11 +188,19 @@ def serialize_summary(summary: topics.TopicSummaryRecord, status: Status) -> res
         "createdAtMs": summary.created_at_ms,
         "state": "RESHAPING" if summary.changing_layout else "STEADY",
         "writesPaused": summary.writes_paused,
+        "retentionSeconds": _resolve_retention(summary),
         "msgRateIn": round(summary.msg_rate_in, 3),
         "properties": dict(summary.properties),
         "lastDecision": summary.last_decision.to_json() if summary.last_decision else None,
         "stats": _serialize_stats(summary.stats, is_lagging=summary.is_lagging) if summary.stats else None,
     }
+
+
+def _resolve_retention(summary: topics.TopicSummaryRecord) -> int | None:
+    if is_attached(NamespaceName.parse(summary.namespace).tenant):
+        return None
+    overrides = (summary.own_retention_seconds, summary.namespace_retention_seconds)
+    return cast("int", resolve(*overrides, get_default(RETENTION)).value)
 
 
 def _serialize_stats(stats: ListedStats, *, is_lagging: bool) -> rest.ListedStats:
@@ -475,7 +491,7 @@ class SearchTopicsQuery(ListSummariesQuery):
     status: StatusFilter | None = None
 
 
-@api.get("admin/v2/scalable-topics", Permission.AUTHENTICATED, errors=[InvalidFilter])
+@api.get("admin/v2/scalable-topics", Permission.AUTHENTICATED, errors=[InvalidFilter, ActivityUnknown])
 def search_topics(query: SearchTopicsQuery, subject: Subject) -> rest.TopicSummaryPage:
     """Search the caller's topics in all namespaces."""
     page = grants.search_topics(

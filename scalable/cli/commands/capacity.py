@@ -36,7 +36,7 @@ def outlook(
     """
     _describe_report(invocation, admin.get_capacity_report(scope))
     if path:
-        _save(invocation, path, admin.export_outlooks(scope))
+        save_file(invocation, path, admin.export_outlooks(scope))
         return
 
     def fetch_page(size: int, offset: int) -> list[rest.ResourceOutlook]:
@@ -83,7 +83,7 @@ def usage(
 
     options: dict[str, Any] = {"group_by": group_by, "activity": activity, "sort": sort, "rank_by": rank_by}
     if path:
-        _save(invocation, path, admin.export_usage(scope, **options))
+        save_file(invocation, path, admin.export_usage(scope, **options))
         return
 
     def fetch_page(size: int, offset: int) -> list[rest.OwnerUsage]:
@@ -121,7 +121,7 @@ def consumers(
     """
     _describe_report(invocation, admin.get_capacity_report(scope))
     if path:
-        _save(invocation, path, admin.export_consumer_hours(scope))
+        save_file(invocation, path, admin.export_consumer_hours(scope))
         return
 
     def fetch_page(size: int, offset: int) -> list[rest.ConsumerHours]:
@@ -149,6 +149,6 @@ def _describe_report(invocation: Invocation, report: rest.CapacityReport) -> Non
         invocation.output.note(f"Report of {report['day']}. Recorded days: {len(report['recordedDays'])}.")
 
 
-def _save(invocation: Invocation, path: Path, content: bytes) -> None:
+def save_file(invocation: Invocation, path: Path, content: bytes) -> None:
     path.write_bytes(content)
     invocation.output.done(f"Wrote {path}", path=str(path))

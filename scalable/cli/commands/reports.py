@@ -1,17 +1,19 @@
 """The `reports` commands."""
 
 from datetime import date
+from pathlib import Path
 from typing import Literal, get_args
 
 import click
 
-from scalable.cli.commands import capacity
+from scalable.cli.commands import capacity, period_report
 from scalable.cli.commands.diagnosis.problems import select_topics
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import DAY, REPORT_TARGET, Target, limit_option
 from scalable.client import Admin
 from scalable.domain.reports.daily import MAX_PAGE_SIZE, Order
 from scalable.wire import rest
+from scalable.wire.spreadsheets import encode_csv
 
 MEASURES = get_args(Order)
 REPLAYED_MEASURES: tuple[Literal["overloadedMinutes", "segmentHours"], ...] = (
@@ -23,6 +25,10 @@ REASONS = {
     "not_reproduced": "the replay does not reproduce what was recorded",
     "time_limit": "the job had no time left to replay it",
 }
+CSV_COLUMNS = (
+    *("topic", "messages", "minutes", "peakRate", "peakLoad", "skew", "overloadedMinutes"),
+    *("fewestSegments", "mostSegments", "complete", "unjudgedMinutes", "bytesIn", "bytesOut"),
+)
 
 optional_target = click.argument("target", type=REPORT_TARGET, required=False)
 day_option = click.option("--day", type=DAY, help="Date of the report. Defaults to the latest.")
@@ -35,6 +41,7 @@ def reports() -> None:
 
 reports.add_command(capacity.outlook)
 reports.add_command(capacity.usage)
+reports.add_command(period_report.report_period)
 reports.add_command(capacity.consumers)
 
 
@@ -56,6 +63,7 @@ def list_reports(invocation: Invocation, admin: Admin, target: Target | None) ->
 @optional_target
 @day_option
 @click.option("--sort", type=click.Choice(MEASURES), default="messages", help="Highest values first.")
+@capacity.csv_option
 @limit_option
 @with_admin
 def topics(
@@ -65,6 +73,7 @@ def topics(
     target: Target | None,
     day: date | None,
     sort: Order,
+    path: Path | None,
     limit: int | None,
 ) -> None:
     """List each topic's load on a day.
@@ -77,8 +86,14 @@ def topics(
     def fetch_page(size: int, offset: int) -> list[rest.TopicReport]:
         return admin.list_topic_reports(report_day, sort=sort, limit=size, offset=offset, **selection)
 
-    rows = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
-    invocation.output.rows(rows, ("topic", *MEASURES), empty=f"No load was recorded on {report_day}.")
+    rows = fetch_all(fetch_page, None if path else limit, page_size=MAX_PAGE_SIZE)
+    if path:
+        cells = ([row.get(column) for column in CSV_COLUMNS] for row in rows)
+        capacity.save_file(invocation, path, encode_csv(CSV_COLUMNS, cells))
+    else:
+        columns = ("topic", *MEASURES, "bytesIn")
+        invocation.output.rows(rows, columns, empty=f"No load was recorded on {report_day}.")
+
     report = admin.get_daily_report(report_day, **selection)
     _warn_if_incomplete(invocation, report)
     if unjudged := report.get("unjudgedMinutes"):

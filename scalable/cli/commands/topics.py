@@ -27,6 +27,7 @@ from scalable.client import Admin
 from scalable.client.admin.tenants import Sort, TopicState
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import NamespaceName, TopicName, is_attached
+from scalable.domain.reports.capacity import Activity
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 from scalable.wire import rest
 
@@ -263,6 +264,12 @@ def move(invocation: Invocation, admin: Admin, topic: TopicName, node: str | Non
     "--state", type=click.Choice(get_args(TopicState), case_sensitive=False), help="Filter by state."
 )
 @click.option(
+    "--only",
+    "activity",
+    type=click.Choice(get_args(Activity)),
+    help="Only topics without a message in or out for a week, or without one out.",
+)
+@click.option(
     "--sort", type=click.Choice(get_args(Sort)), default="name", show_default=True, help="Sort field."
 )
 @click.option("--descending", is_flag=True, help="Reverse the sort order.")
@@ -278,6 +285,7 @@ def find(
     search: str,
     properties: tuple[tuple[str, str], ...],
     state: TopicState | None,
+    activity: Activity | None,
     sort: Sort,
     descending: bool,
     limit: int,
@@ -292,6 +300,7 @@ def find(
         search=search,
         properties=pairs_to_dict(properties),
         state=state,
+        activity=activity,
         sort=sort,
         descending=descending,
         limit=limit,

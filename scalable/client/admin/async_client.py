@@ -315,6 +315,8 @@ class AsyncAdmin:
     export_outlooks = _to_async(Admin.export_outlooks)
     list_usage = _to_async(Admin.list_usage)
     export_usage = _to_async(Admin.export_usage)
+    get_period_report = _to_async(Admin.get_period_report)
+    export_period_report = _to_async(Admin.export_period_report)
     list_consumer_hours = _to_async(Admin.list_consumer_hours)
     export_consumer_hours = _to_async(Admin.export_consumer_hours)
     list_daily_reports = _to_async(Admin.list_daily_reports)

@@ -92,6 +92,48 @@ class CapacityAdmin(RestClient):
         params = _select_usage(scope, group_by, activity, sort, rank_by)
         return self._download(f"{CAPACITY_ROOT}/usage.csv", params=params).content
 
+    def get_period_report(
+        self,
+        period: str = "last-month",
+        scope: TopicName | str | None = None,
+        *,
+        group_by: rest.Grouping = "topic",
+        property_key: str = "",
+        sort: rest.PeriodMeasure = "bytesIn",
+        limit: int = 100,
+        offset: int = 0,
+    ) -> rest.PeriodReport:
+        """Return the usage and load of a period, including deleted topics, and the days that it lacks.
+
+        Args:
+            period: `last-month`, `this-month`, a month like `2027-01`, a day, or `FIRST_DAY..LAST_DAY`.
+            scope: Include only this `tenant`, `tenant/namespace` or `tenant/namespace/topic`.
+            group_by: Whether a group is a tenant, a namespace or a topic.
+            property_key: Group by the value of this property instead.
+            sort: The measure whose highest values come first.
+            limit: The page size, at most 1,000.
+            offset: The number of groups to skip.
+        """
+        params = {
+            **_select_period(period, scope, group_by, property_key, sort),
+            "limit": limit,
+            "offset": offset,
+        }
+        return cast("rest.PeriodReport", self._object("GET", f"{CAPACITY_ROOT}/period", params=params))
+
+    def export_period_report(
+        self,
+        period: str = "last-month",
+        scope: TopicName | str | None = None,
+        *,
+        group_by: rest.Grouping = "topic",
+        property_key: str = "",
+        sort: rest.PeriodMeasure = "bytesIn",
+    ) -> bytes:
+        """Return all groups of `get_period_report` as a CSV file."""
+        params = _select_period(period, scope, group_by, property_key, sort)
+        return self._download(f"{CAPACITY_ROOT}/period.csv", params=params).content
+
     def list_consumer_hours(
         self, scope: TopicName | str | None = None, *, limit: int = 100, offset: int = 0
     ) -> list[rest.ConsumerHours]:
@@ -136,3 +178,13 @@ def _select_usage(
 ) -> Json:
     params = {**_select(scope), "groupBy": group_by, "sort": sort, "rankBy": rank_by}
     return {**params, "activity": activity} if activity else params
+
+
+def _select_period(
+    period: str,
+    scope: TopicName | str | None,
+    group_by: rest.Grouping,
+    property_key: str,
+    sort: rest.PeriodMeasure,
+) -> Json:
+    return {**_select(scope), "period": period, "groupBy": group_by, "property": property_key, "sort": sort}

@@ -116,6 +116,7 @@ class TenantAdmin(RestClient):
         search: str = "",
         properties: Mapping[str, str] | None = None,
         state: TopicState | None = None,
+        activity: rest.Activity | None = None,
         sort: Sort = "name",
         descending: bool = False,
         limit: int = 50,
@@ -130,6 +131,7 @@ class TenantAdmin(RestClient):
                 with `tenant/namespace/topic`.
             properties: Include only topics that have all of these properties.
             state: Filter by state.
+            activity: Include only topics that are known to be `unused` for a week, or written but `unread`.
             sort: The field to sort by.
             descending: Whether to reverse the order.
             limit: The page size.
@@ -141,6 +143,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
             InvalidFilter: A property filter is malformed.
+            ActivityUnknown: `activity` needs a current capacity report with seven complete days.
         """
         params: Json = {
             "search": search,
@@ -152,6 +155,8 @@ class TenantAdmin(RestClient):
         }
         if state is not None:
             params["state"] = state
+        if activity is not None:
+            params["activity"] = activity
 
         if namespace is None:
             return cast("rest.TopicSummaryPage", self._object("GET", COLLECTION_ROOT, params=params))

@@ -59,6 +59,13 @@ class CapacityReportNotFound(NotFound):
     hint_template = "Wait for the nightly Spark job. A superuser can create one with a daily_report job."
 
 
+class ActivityUnknown(Conflict):
+    code = "activity_unknown"
+    message_template = "It is not known which topics are in use, because {problem}."
+    hint_template = "Wait for the nightly Spark job. A superuser can start it as a daily_report job."
+    problem: str
+
+
 class ScheduleNotFound(NotFound):
     code = "schedule_not_found"
     message_template = "Periodic task {schedule} does not exist."

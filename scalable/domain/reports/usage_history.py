@@ -152,6 +152,7 @@ class TopicHistory(NamedTuple):
     storage_bytes: int
     active_segments: int
     steps: Sequence[Step]
+    properties: Mapping[str, str] | None = None
 
 
 class SubscriptionUsage(NamedTuple):
@@ -182,6 +183,8 @@ class TopicDayUsage(NamedTuple):
     """The size at the end of each of the 24 hours. Hours that have not ended have the present size."""
     is_incomplete: bool = False
     subscriptions: Sequence[SubscriptionUsage] = ()
+    properties: Mapping[str, str] | None = None
+    """Those at the end of the day, or None if they were not recorded."""
 
 
 def summarize_day(
@@ -224,6 +227,7 @@ def summarize_day(
         segment_hours=max(0, segment_ms) / HOUR_MS,
         hourly_storage_bytes=hourly_storage_bytes,
         is_incomplete=is_incomplete,
+        properties=topic.properties,
     )
 
 

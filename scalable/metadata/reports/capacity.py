@@ -10,7 +10,7 @@ import msgspec
 from django.contrib.postgres.aggregates import ArrayAgg
 from django.core.exceptions import EmptyResultSet
 from django.db import connection
-from django.db.models import BitOr, Case, CharField, Count, F, Max, Q, QuerySet, Sum, Value, When
+from django.db.models import BitOr, Case, CharField, Count, F, Max, Q, Sum, Value, When
 from django.db.models.functions import Concat
 
 from scalable import models
@@ -26,9 +26,10 @@ from scalable.domain.reports.capacity import (
     Usage,
 )
 from scalable.domain.reports.capacity_views import MEASURES, Grouping, Measure, Ranking
-from scalable.metadata.access import visible_namespaces, visible_topics
-from scalable.metadata.clock import milliseconds
-from scalable.models import CapacityOutlook, CapacityUsage, Namespace, Tenant, Topic
+from scalable.metadata.access import visible_topics, whole_namespaces
+from scalable.metadata.reports.activity import exclude_doubtful
+from scalable.metadata.reports.owners import Owners, match_names, whole_tenants
+from scalable.models import CapacityOutlook, CapacityUsage, Topic
 
 ROWS_PER_STATEMENT = 200
 KEPT_REPORTS = 2
@@ -102,8 +103,6 @@ class ApplicationUsage(NamedTuple):
 class Counts(NamedTuple):
     tenants: int
     namespaces: int
-    unused_topics: int
-    unread_topics: int
 
 
 # Store a report
@@ -117,7 +116,7 @@ def add(report: CapacityReport) -> None:
         days=msgspec.to_builtins(report.days),
         compared_days=report.compared_days,
     )
-    owners = _Owners()
+    owners = Owners()
 
     outlooks = _build_outlooks(stored, report.outlooks, owners)
     CapacityOutlook.objects.bulk_create(outlooks, batch_size=ROWS_PER_STATEMENT)
@@ -130,28 +129,8 @@ def add(report: CapacityReport) -> None:
     models.CapacityReport.objects.exclude(pk__in=newest_reports.values("pk")).delete()
 
 
-class _Owners:
-    """The tenants, namespaces and topics that exist now."""
-
-    def __init__(self) -> None:
-        # By path: (tenant,), (tenant, namespace) or (tenant, namespace, topic).
-        self.ids: dict[tuple[str, ...], int] = {}
-        self.namespace_creation_ms: dict[tuple[str, ...], int] = {}
-
-        for key, tenant in Tenant.objects.values_list("pk", "name"):
-            self.ids[tenant,] = key
-
-        namespaces = Namespace.objects.values_list("pk", "tenant", "name", "created_at")
-        for key, tenant, name, created_at in namespaces:
-            self.ids[tenant, name] = key
-            self.namespace_creation_ms[tenant, name] = milliseconds(created_at)
-
-        for key, *path in Topic.objects.values_list("pk", "namespace__tenant", "namespace__name", "name"):
-            self.ids[tuple(map(str, path))] = key
-
-
 def _build_outlooks(
-    report: models.CapacityReport, outlooks: Sequence[Outlook], owners: _Owners
+    report: models.CapacityReport, outlooks: Sequence[Outlook], owners: Owners
 ) -> Iterator[CapacityOutlook]:
     for rank, outlook in enumerate(outlooks):
         resource = outlook.resource
@@ -172,18 +151,15 @@ def _build_outlooks(
 
 
 def _build_usage(
-    report: models.CapacityReport, topic: TopicUsage, days: Sequence[Day], owners: _Owners
+    report: models.CapacityReport, topic: TopicUsage, days: Sequence[Day], owners: Owners
 ) -> CapacityUsage:
-    namespace = topic.tenant, topic.namespace
-    # After a restore from a backup, another topic can have an incarnation that is in the history.
-    exists = topic.name is not None and owners.ids.get((*namespace, topic.name)) == topic.incarnation
-
-    # A deleted topic that is older than its namespace belonged to an earlier namespace of the same name.
-    namespace_created_at_ms = owners.namespace_creation_ms.get(namespace)
-    is_namespace_older = (
-        namespace_created_at_ms is not None and namespace_created_at_ms <= topic.created_at_ms
+    keys = owners.find_keys(
+        topic.tenant,
+        topic.namespace,
+        topic.name or "",
+        incarnation=topic.incarnation,
+        created_at_ms=topic.created_at_ms,
     )
-    is_same_namespace = exists or is_namespace_older
 
     by_day: Mapping[date, Usage] = {usage.day: usage for usage in topic.days}
     daily_values = []
@@ -195,8 +171,8 @@ def _build_usage(
         tenant=topic.tenant,
         namespace=topic.namespace,
         name=topic.name or "",
-        namespace_key=owners.ids.get(namespace) if is_same_namespace else None,
-        incarnation=topic.incarnation if exists else None,
+        namespace_key=keys.namespace_key,
+        incarnation=keys.topic_key,
         week=_to_values(topic.week),
         compared_week=_to_values(topic.compared_week),
         previous_week=_to_values(topic.previous_week),
@@ -246,13 +222,12 @@ def list_outlooks(
     The quotas around the selected scope are included, because they also limit it.
     """
     within = selection.within
-    tenants = Tenant.objects.filter(_matching(name=within.tenant))
-    if selection.scopes is not None:
-        tenants = tenants.filter(name__in=[scope.tenant for scope in selection.scopes if not scope.namespace])
-
-    namespaces = _whole_namespaces(selection).filter(_matching(tenant=within.tenant, name=within.namespace))
+    tenants = whole_tenants(selection.scopes).filter(match_names(name=within.tenant))
+    namespaces = whole_namespaces(selection.scopes).filter(
+        match_names(tenant=within.tenant, name=within.namespace)
+    )
     topics = visible_topics(selection.scopes).filter(
-        _matching(namespace__tenant=within.tenant, namespace__name=within.namespace, name=within.topic)
+        match_names(namespace__tenant=within.tenant, namespace__name=within.namespace, name=within.topic)
     )
 
     rows = CapacityOutlook.objects.filter(
@@ -269,33 +244,18 @@ def list_outlooks(
     return [msgspec.json.decode(content, type=Outlook) for content in contents]
 
 
-def _whole_namespaces(selection: Selection) -> QuerySet[Namespace]:
-    """Return the namespaces in which the caller may look up every topic."""
-    if selection.scopes is None:
-        return visible_namespaces(None)
-    return visible_namespaces([scope for scope in selection.scopes if not scope.topic])
-
-
-def _matching(**names: str) -> Q:
-    """Require each column to equal its name. An empty name matches everything."""
-    return Q(*((column, name) for column, name in names.items() if name))
-
-
 # Who uses what
 
 
 def add_up(report: ReportRecord, selection: Selection, *, search: str) -> tuple[UsageGroup, Counts]:
     """Return the total of the selected usage, and how many owners it has."""
-    is_topic = ~Q(topic="")
     totals = _select_usage(report, selection, search).aggregate(
         **_sums(),
         tenant_count=Count("tenant", distinct=True),
         namespace_count=Count(Concat("tenant", Value("/"), "namespace"), distinct=True),
-        unused_count=Count("pk", filter=is_topic & Q(activity="unused")),
-        unread_count=Count("pk", filter=is_topic & Q(activity="unread")),
     )
 
-    counts = Counts(*(totals[f"{name}_count"] for name in ("tenant", "namespace", "unused", "unread")))
+    counts = Counts(totals["tenant_count"], totals["namespace_count"])
     return _to_group(totals), counts
 
 
@@ -314,7 +274,8 @@ def list_usage(
 ) -> list[UsageGroup]:
     rows = _select_usage(report, selection, search)
     if activity:
-        rows = rows.filter(activity=activity).exclude(topic="")
+        unchanged = exclude_doubtful(Topic.objects.all(), activity, report_day=report.day)
+        rows = rows.filter(activity=activity, incarnation__in=unchanged.values("pk"))
 
     if group_by == "tenant":
         names = ["tenant"]
@@ -377,13 +338,15 @@ def _select_usage(report: ReportRecord, selection: Selection, search: str) -> An
 
     if selection.scopes is not None:
         # Whoever may look up a whole namespace also sees what its deleted topics have used.
-        rows = rows.filter(is_visible_topic | Q(namespace_key__in=_whole_namespaces(selection).values("pk")))
+        rows = rows.filter(
+            is_visible_topic | Q(namespace_key__in=whole_namespaces(selection.scopes).values("pk"))
+        )
     if search:
         path = Concat("tenant", Value("/"), "namespace", Value("/"), "topic")
         rows = rows.alias(path=path).filter(path__icontains=search)
 
     within = selection.within
-    return rows.filter(_matching(tenant=within.tenant, namespace=within.namespace, topic=within.topic))
+    return rows.filter(match_names(tenant=within.tenant, namespace=within.namespace, topic=within.topic))
 
 
 def _sums() -> dict[str, Any]:

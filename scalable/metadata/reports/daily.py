@@ -1,6 +1,6 @@
 """Queries for the daily reports. Each read takes the topics that the caller may see."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import date, datetime, timedelta
 from itertools import islice
 from typing import Any, NamedTuple
@@ -138,6 +138,11 @@ def page(
 def find_topic_day(incarnation: int, day: date) -> TopicDay | None:
     rows = TopicReport.objects.filter(topic_id=incarnation, report_id=day)
     return next(map(_decode, rows.values_list("content", flat=True)), None)
+
+
+def iterate_topic_days(day: date) -> Iterator[TopicDay]:
+    contents = TopicReport.objects.filter(report_id=day).values_list("content", flat=True)
+    return map(_decode, contents.iterator(ROWS_PER_STATEMENT))
 
 
 def _rows(topics: QuerySet[Topic], day: date) -> QuerySet[TopicReport]:

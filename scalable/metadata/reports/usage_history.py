@@ -1,16 +1,20 @@
 """Queries for the usage that the capacity report is computed from."""
 
+from collections.abc import Sequence
+
 import msgspec
 from django.db.models import Min
 
 from scalable.db import prepared
 from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.names import TopicName
 from scalable.domain.quotas import Quota
 from scalable.domain.reports.usage_history import ExistingTopic, Step, TopicHistory, UsageSums
 from scalable.domain.stats import HOUR_MS, MIN_GAP_MS
 from scalable.metadata import consumer_history
-from scalable.metadata.clock import milliseconds, optional_milliseconds
+from scalable.metadata.clock import milliseconds, optional_milliseconds, to_datetime
 from scalable.models import (
+    AuditEvent,
     DeletedTopicStats,
     Namespace,
     ReplicationLink,
@@ -81,7 +85,8 @@ SELECT topic.id, namespace.tenant, namespace.name, topic.name,
        coalesce(stats.storage_bytes, 0), coalesce(stats.active_segments, 0),
        ARRAY(SELECT ARRAY[{", ".join(Step._fields)}]::bigint[] FROM scalable_topicdelta
              WHERE topic_id = topic.id AND start_ms >= %(since_ms)s
-               AND (step_ms = {HOUR_MS} OR active_segments <> 0))
+               AND (step_ms = {HOUR_MS} OR active_segments <> 0)),
+       topic.properties
 FROM scalable_topic topic
 JOIN scalable_namespace namespace ON namespace.id = topic.namespace_id
 LEFT JOIN scalable_topicstats stats ON stats.topic_id = topic.id
@@ -114,7 +119,25 @@ def list_histories(*, since_ms: int, after: int, limit: int) -> list[TopicHistor
     rows = prepared.execute(
         _LIST_HISTORIES, {"since_ms": since_ms, "after": after, "limit": limit}, prepare=False
     )
-    return [TopicHistory._make((*columns, [Step(*step) for step in steps])) for *columns, steps in rows]
+    histories = map(TopicHistory._make, rows)
+    return [history._replace(steps=[Step(*step) for step in history.steps]) for history in histories]
+
+
+def rewind_properties(topics: Sequence[TopicHistory], *, at_ms: int) -> list[TopicHistory]:
+    """Give the topics, which existed before `at_ms`, the properties of that time."""
+    names = [str(TopicName(topic.tenant, topic.namespace, topic.name)) for topic in topics]
+    changes = AuditEvent.objects.filter(
+        action="topic.properties", outcome="done", target__in=names, at__gte=to_datetime(at_ms)
+    )
+    first_changes = {change.target: change for change in changes.order_by("target", "pk").distinct("target")}
+
+    rewound = []
+    for name, topic in zip(names, topics, strict=True):
+        change = first_changes.get(name)
+        # A change after the deletion belongs to a later topic of the same name.
+        is_own = change and (topic.deleted_at_ms is None or milliseconds(change.at) < topic.deleted_at_ms)
+        rewound.append(topic._replace(properties=change.before or {}) if change and is_own else topic)
+    return rewound
 
 
 def read_creation_times() -> dict[str, int]:

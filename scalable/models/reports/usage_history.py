@@ -26,6 +26,7 @@ class DeletedTopicStats(models.Model):
     storage_bytes = models.PositiveBigIntegerField()
     active_segments = models.PositiveIntegerField()
     steps = ArrayField(ArrayField(models.BigIntegerField()))
+    properties = models.JSONField(null=True)
 
     def __str__(self) -> str:
         return f"Stats of the deleted topic #{self.pk}"

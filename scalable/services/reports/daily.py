@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 from django.db import transaction
-from msgspec import structs
+from msgspec import json, structs
 
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import ReportNotFound
@@ -16,7 +16,7 @@ from scalable.domain.reports.daily import Order, TopicDay
 from scalable.metadata import load
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.reports import advice, daily
+from scalable.metadata.reports import advice, daily, periods
 from scalable.metadata.reports.daily import ReportRecord, Totals
 from scalable.services.access import authorization
 from scalable.services.reports.keys import KeySearch
@@ -74,6 +74,13 @@ def store_report(*, result: Mapping[str, Any], topics: bytes, verdicts: bytes = 
     )
     daily.replace(report, BytesIO(topics))
     advice.replace(day, BytesIO(verdicts))
+    periods.write_load(
+        day,
+        map(json.Decoder(TopicDay).decode, BytesIO(topics)),
+        report_ms=report.created_at_ms,
+        is_complete=is_complete(report),
+        has_deleted_topics=True,
+    )
 
     daily.delete_old(keep=KEPT_REPORTS)
     advice.delete_without_report()

@@ -101,7 +101,7 @@ def read_topic_pages(*, start_ms: int, now_ms: int) -> Iterator[list[TopicDayUsa
             summarize_day(
                 topic, start_ms=start_ms, now_ms=now_ms, gaps=gaps_by_topic.get(topic.incarnation, ())
             )
-            for topic in topics
+            for topic in usage_history.rewind_properties(topics, at_ms=start_ms + DAY_MS)
         )
 
         deletion_times_ms = {topic.incarnation: topic.deleted_at_ms for topic in topics}

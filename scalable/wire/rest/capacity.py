@@ -63,8 +63,6 @@ class CapacityReport(UsageHistory):
     comparedDays: int
     tenantCount: int
     namespaceCount: int
-    unusedTopicCount: int
-    unreadTopicCount: int
 
 
 class OwnerUsage(UsageHistory):
@@ -88,6 +86,67 @@ class UsagePage(Page):
 
     day: str
     usage: list[OwnerUsage]
+
+
+class PeriodSums(TypedDict):
+    """The usage and load of some topics on the recorded days of a period. Deleted topics count too.
+
+    `storageBytes` is the size at the end of the last recorded day. `peakLoad` and `overloadedMinutes` are as
+    in the daily reports, and null if none of the load is known. Unless `loadComplete`, a part of it is not.
+    Unless `trafficComplete`, some traffic of an attached topic went uncounted.
+    """
+
+    topicCount: int
+    messagesIn: int
+    bytesIn: int
+    messagesOut: int
+    bytesOut: int
+    storageBytes: int
+    meanStorageBytes: int
+    segmentHours: float
+    peakLoad: float | None
+    overloadedMinutes: float | None
+    trafficComplete: bool
+    loadComplete: bool
+
+
+class PeriodGroup(PeriodSums):
+    """A tenant, a namespace, a topic, or the topics with one value of a property. The other names are null.
+
+    Each day counts under the value that the topic had at the day's end. `propertyValue` is null for the
+    topics without the property. Unless `propertyKnown`, their properties were not recorded on those days.
+    """
+
+    tenant: str | None
+    namespace: str | None
+    topic: str | None
+    deleted: bool | None
+    propertyValue: str | None
+    propertyKnown: bool | None
+
+
+class PeriodGaps(TypedDict):
+    """Nothing is known about the `missingDays`. The `partialDays` were not over, or not fully observed.
+
+    The `daysLackingLoad` have their usage, but no complete daily report.
+    """
+
+    missingDays: list[str]
+    partialDays: list[str]
+    daysLackingLoad: list[str]
+
+
+class PeriodReport(PeriodGaps, Page):
+    """A page of a period's groups, and the `total` of all pages. That is null if every day is missing.
+
+    The period ends today at the latest. `firstKeptDay` is the oldest day that any period can have.
+    """
+
+    firstDay: str
+    lastDay: str
+    firstKeptDay: str | None
+    total: PeriodSums | None
+    groups: list[PeriodGroup]
 
 
 class ConsumerHours(TypedDict):

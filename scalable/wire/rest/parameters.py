@@ -13,6 +13,7 @@ from scalable.domain.quotas import QuotaAction
 from scalable.domain.reports.capacity import Activity
 from scalable.domain.reports.capacity_views import Grouping, Measure, Ranking
 from scalable.domain.reports.daily import Order
+from scalable.domain.reports.periods import PeriodMeasure
 from scalable.domain.subscriptions.jobs import Engine
 from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
 from scalable.domain.transactions import TransactionState
@@ -31,6 +32,7 @@ __all__ = [
     "Mode",
     "OperationStatus",
     "Order",
+    "PeriodMeasure",
     "ProblemKind",
     "QuotaAction",
     "Ranking",

@@ -75,7 +75,10 @@ class ListedStats(FigureFlags):
 
 
 class TopicSummary(Diagnosed):
-    """A topic's state and key statistics."""
+    """A topic's state and key statistics.
+
+    `retentionSeconds` is the retention in effect: -1 for forever, and null for an attached topic.
+    """
 
     name: str
     namespace: str
@@ -85,6 +88,7 @@ class TopicSummary(Diagnosed):
     createdAtMs: int
     state: TopicState
     writesPaused: NotRequired[bool]
+    retentionSeconds: NotRequired[int | None]
     msgRateIn: float
     properties: dict[str, str]
     lastDecision: Decision | None

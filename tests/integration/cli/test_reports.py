@@ -12,7 +12,7 @@ from scalable.domain.reports.capacity import ConsumerUsage, Usage
 from scalable.models import Node
 from scalable.services import jobs
 from scalable.services.controller import sessions
-from tests.support.capacity import list_days, running_out, store_capacity
+from tests.support.capacity import list_days, running_out, store_capacity, store_recorded_day
 from tests.support.cli import Command
 from tests.support.reports import AT_LIMIT, RAISE_LIMIT, create_topic, store_report, topic_day, verdict
 from tools.usage_history import build_topic_usage
@@ -20,7 +20,7 @@ from tools.usage_history import build_topic_usage
 ORDERS, CLICKS = "public/default/orders", "public/default/clicks"
 
 
-def test_commands_read_the_latest_report_unless_given_a_day(command: Command) -> None:
+def test_commands_read_the_latest_report_unless_given_a_day(command: Command, tmp_path: Path) -> None:
     assert "no daily report" in command("reports", "topics").err
     incarnation = create_topic(ORDERS, maxSegments=2)
     create_topic(CLICKS)
@@ -35,6 +35,32 @@ def test_commands_read_the_latest_report_unless_given_a_day(command: Command) ->
     assert f"{CLICKS} has no advice, because the job had no time left" in recommendations.err
     assert not command("reports", "topics").err
     assert "Pass it as --day 2025-03-04" in command("reports", "topics", "2025-03-04").err
+
+    command("reports", "topics", "--day", "2025-03-04", "--csv", str(tmp_path / "load.csv"))
+    assert f'"topic://{ORDERS}",7,' in (tmp_path / "load.csv").read_text()
+    assert "Pass it as --day 2025-03-04" in command("reports", "topics", "2025-03-04").err
+
+
+@pytest.mark.nightly
+def test_period_is_reported_by_property_with_its_missing_days(command: Command, tmp_path: Path) -> None:
+    for path in (ORDERS, CLICKS):
+        create_topic(path)
+    for day in (1, 2):
+        store_recorded_day(date(2025, 3, day), {ORDERS: 30, CLICKS: 4}, {ORDERS: "sales"})
+    arguments = ("reports", "period", "2025-03", "--by-property", "owner")
+
+    table = command(*arguments)
+    assert [line.split()[:3] for line in table.out.splitlines()[1:]] == [
+        ["sales", "60", "6000"],
+        ["(not", "set)", "8"],
+    ]
+    assert "missing, and do not count: 2025-03-03..2025-03-31" in table.err
+    assert command("-o", "json", *arguments).body["total"]["messagesIn"] == 68
+
+    command(*arguments, "--csv", str(tmp_path / "march.csv"))
+    assert '"owner","sales"' in (tmp_path / "march.csv").read_text()
+    assert "YYYY-MM" in command("reports", "period", "march").err
+    assert "no capacity report" in command("topics", "find", "--only", "unused").err
 
 
 @pytest.mark.nightly

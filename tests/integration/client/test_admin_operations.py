@@ -347,6 +347,8 @@ CALLS: dict[str, Call] = {
     "exportOutlooks": lambda admin: admin.export_outlooks(),
     "listUsage": lambda admin: admin.list_usage("public/default", activity="unused"),
     "exportUsage": lambda admin: admin.export_usage(group_by="tenant"),
+    "getPeriodReport": lambda admin: admin.get_period_report("this-month", "public", property_key="owner"),
+    "exportPeriodReport": lambda admin: admin.export_period_report(group_by="tenant"),
     "listConsumerHours": lambda admin: admin.list_consumer_hours("public"),
     "exportConsumerHours": lambda admin: admin.export_consumer_hours(),
     "listDailyReports": lambda admin: admin.list_daily_reports(topic=TOPIC),

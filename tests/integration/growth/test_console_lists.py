@@ -1,6 +1,7 @@
 """The console's lists across topics, and the diagnosis behind them, take no statement per row."""
 
 from collections.abc import Callable
+from datetime import date
 from functools import partial
 
 import pytest
@@ -10,7 +11,7 @@ from scalable.domain.reports.capacity import ConsumerUsage, Usage
 from scalable.metadata import moves
 from scalable.models import Namespace, ReplicationSource, Topic
 from scalable.services import dependents
-from tests.support.capacity import list_days, store_capacity
+from tests.support.capacity import list_days, store_capacity, store_recorded_day
 from tests.support.growth import assert_flat, assert_not_grown, count_work, make_young_and_old
 from tests.support.problems import PROBLEMS, Runs, finding
 from tests.support.rest.client import NAMESPACE, ROOT, Rest
@@ -22,6 +23,8 @@ FEW_TOPICS, MANY_TOPICS = 2, 20
 LISTS = {
     "/admin/v2/scalable-applications": "applications",
     "/admin/v2/scalable-capacity/consumers": "applications",
+    "/admin/v2/scalable-capacity/period?period=2025-03": "groups",
+    "/admin/v2/scalable-topics?activity=unused": "topics",
     "/admin/v2/scalable-failover": "topics",
     "/admin/v2/scalable-writers": "writers",
     "/admin/v2/scalable-grant-uses?scope=public&role=app": "uses",
@@ -38,12 +41,18 @@ def count_statements(action: Callable[[], object]) -> int:
     return min(count_work(action)["statements"] for _ in range(2))
 
 
-def store_consumer_hours(topics: list[str]) -> None:
-    days = list_days(1)
+def store_report(topics: list[str]) -> None:
+    days = list_days(7)
     usages = []
     for topic in topics:
         consumers = ConsumerUsage(name=topic, consumer_hours=1, observed_hours=1, peak_consumers=1)
         usages.append(build_topic_usage(topic, None, days, lambda _: Usage(), subscriptions=(consumers,)))
+
+        # A topic with a peer is never unused.
+        unused = f"{topic}-unused"
+        Rest().call("PUT", f"{ROOT}/{unused}")
+        incarnation = Topic.objects.get(name=unused.rpartition("/")[2]).pk
+        usages.append(build_topic_usage(unused, incarnation, days, lambda _: Usage(), idle_days=7))
     store_capacity(days, usages)
 
 
@@ -68,7 +77,8 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
             moves.insert(row.pk, term=2, source_url="a", target_url="b", reason=MoveReason.SHED, detail="")
         silence = {"resources": topics, "kind": "lag", "seconds": 3_600, "note": "Known"}
         rest.call("POST", f"{PROBLEMS}/silences", silence)
-        store_consumer_hours(topics)
+        store_report(topics)
+        store_recorded_day(date(2025, 3, 1), dict.fromkeys(topics, 1))
 
         # A change of the cause ends a period of each problem.
         runs.find(*map(finding, topics), at_seconds=600 * round_number)

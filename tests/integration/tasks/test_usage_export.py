@@ -19,6 +19,7 @@ from scalable.models import (
     AttachedTopic,
     DeletedTopicStats,
     Namespace,
+    RecordedUsage,
     StatsGap,
     Tenant,
     Topic,
@@ -27,7 +28,7 @@ from scalable.models import (
 from scalable.services.controller.sessions import heartbeat_node
 from scalable.services.reports import usage_history
 from scalable.services.stats.collector import measure, record_traffic
-from scalable.services.topics.lifecycle import TopicRecord, delete_topic
+from scalable.services.topics.lifecycle import TopicRecord, delete_topic, set_properties
 from scalable.storage.postgres import disk
 from spark import usage
 from tasks import jobs, usage_export
@@ -144,6 +145,20 @@ def test_deleted_topic_is_exported_apart_from_its_successor(
     assert messages == [(first.incarnation, 0), (deleted.incarnation, 7), (successor.incarnation, 0)]
     existing = {row["incarnation"] for row in exports.read(usage.TOPICS_FILE)}
     assert existing == {first.incarnation, successor.incarnation}
+
+
+def test_late_export_records_the_properties_of_each_day(exports: Exports) -> None:
+    exports.now = database_now().astimezone(UTC)
+    _, topic = (make_old(name, exports.noon(1)) for name in ("other", "orders"))
+    Topic.objects.filter(pk=topic.incarnation).update(properties={"owner": "sales"})
+    set_properties(name=topic.name, properties={"owner": "web"})
+    delete_topic(name=topic.name, actor=ACTOR)
+    exports.now = database_now().astimezone(UTC)
+
+    export_usage(exports.location)
+
+    days = RecordedUsage.objects.filter(topic__name="orders").order_by("day")
+    assert [day.topic.properties for day in days] == [{"owner": "sales"}, {"owner": "web"}]
 
 
 def test_old_usage_is_deleted(exports: Exports, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,13 +7,24 @@ from typing import Any
 import pytest
 from django.db.models import F
 from msgspec.structs import replace
+from pytest_django import Settings
 
 from scalable.domain.reports.capacity import ConsumerUsage, Usage
-from scalable.metadata.clock import milliseconds
-from scalable.models import CapacityReport, Namespace, Topic
+from scalable.domain.stats import HOUR_MS, Traffic
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.models import (
+    AttachedCluster,
+    AttachedTopic,
+    CapacityReport,
+    Namespace,
+    ReplicationSource,
+    StatsGap,
+    Topic,
+    TopicGap,
+)
 from scalable.node.cluster_metrics import capacity_metrics
 from scalable.services.diagnosis import runs
-from scalable.services.stats.collector import collect_stats
+from scalable.services.stats.collector import collect_stats, record_traffic
 from tests.support.capacity import list_days, running_out, store_capacity
 from tests.support.reports import create_topic
 from tests.support.rest.changes import apply
@@ -21,6 +32,7 @@ from tests.support.rest.client import ROOT, Rest
 from tools.usage_history import build_topic_usage
 
 CAPACITY = "/admin/v2/scalable-capacity"
+TOPICS = "/admin/v2/scalable-topics"
 SHOP = "/admin/v2/namespaces/acme/shop"
 ORDERS, CLICKS, MAILS, LOGS = "acme/shop/orders", "acme/shop/clicks", "acme/crm/mails", "public/default/logs"
 GRANTS = {"topic": f"{ROOT}/{ORDERS}", "namespace": SHOP}
@@ -82,6 +94,11 @@ def list_outlooks(rest: Rest, query: str = "") -> list[str]:
     return [outlook["kind"] for outlook in rest.json(f"{CAPACITY}/outlooks?{query}")["outlooks"]]
 
 
+def find_topics(rest: Rest, activity: str) -> list[str]:
+    topics = rest.json(f"{TOPICS}?activity={activity}")["topics"]
+    return [f"{topic['namespace']}/{topic['name']}" for topic in topics]
+
+
 def read_csv(rest: Rest, path: str) -> list[dict[str, str]]:
     return list(
         csv.DictReader(rest.call("GET", f"{CAPACITY}/{path}").content.decode("utf-8-sig").splitlines())
@@ -113,7 +130,7 @@ def test_usage_is_added_up_ranked_and_paged(rest: Rest) -> None:
     assert rest.json(f"{CAPACITY}/usage?limit=4")["nextOffset"] == 4
 
     total = rest.json(f"{CAPACITY}?namespace=acme/shop")
-    assert (total["topicCount"], total["unusedTopicCount"], total["unreadTopicCount"]) == (2, 1, 0)
+    assert total["topicCount"] == 2
     assert [day["storageBytes"] for day in total["days"]] == [11] * 7 + [12] * 7
     changes = total["weeklyChange"]
     assert (changes["storageBytes"], changes["messagesIn"], changes["bytesIn"]) == (0.0909, 0, None)
@@ -137,7 +154,9 @@ def test_role_sees_only_what_it_may_look_up(
     total = role.json(CAPACITY)
     assert (total["week"]["storageBytes"], total["week"]["messagesIn"]) == (storage_bytes, messages)
     assert total["days"][-1]["storageBytes"] == storage_bytes
-    assert total["unusedTopicCount"] == len(list_usage(role, "activity=unused")) == (storage_bytes >= 12)
+    assert (
+        len(find_topics(role, "unused")) == len(list_usage(role, "activity=unused")) == (storage_bytes >= 12)
+    )
 
     tenants = role.json(f"{CAPACITY}/usage?groupBy=tenant")["usage"]
     assert sum(tenant["days"][-1]["storageBytes"] for tenant in tenants) == storage_bytes
@@ -279,3 +298,69 @@ def test_consumer_hours_are_added_up_over_the_topics_that_the_role_may_look_up(r
     assert read_hours(rest) == [("billing", 300), ("mailer", 100)]
     assert read_hours(grant(rest, "topic")) == read_hours(rest, "namespace=acme/shop") == [("billing", 200)]
     assert read_hours(grant(rest, "nobody")) == []
+
+
+@pytest.mark.core
+def test_topic_that_was_used_since_the_report_is_not_unused(rest: Rest) -> None:
+    def record(traffic: Traffic) -> None:
+        ids = Topic.objects.filter(name__in=["clicks", "mails"]).values_list("pk", flat=True)
+        record_traffic(traffic=dict.fromkeys(ids, traffic), at_ms=milliseconds(database_now()))
+
+    assert (find_topics(rest, "unused"), find_topics(rest, "unread")) == ([CLICKS], [MAILS])
+
+    record(Traffic(messages_in=1))
+    assert (find_topics(rest, "unused"), find_topics(rest, "unread")) == ([], [MAILS])
+    assert list_usage(rest, "activity=unused") == []
+
+    record(Traffic(messages_out=1))
+    assert find_topics(rest, "unread") == []
+
+
+@pytest.mark.core
+def test_topic_is_not_unused_without_evidence(rest: Rest) -> None:
+    clicks, now = Topic.objects.get(name="clicks"), database_now()
+    now_ms = milliseconds(now)
+    cluster = AttachedCluster.objects.create(name="east", admin_url="http://127.0.0.1:1", mode="observe")
+    doubts = [
+        ReplicationSource(topic=clicks, lineage_id="east"),
+        TopicGap(incarnation=clicks.pk, from_ms=now_ms - HOUR_MS, to_ms=now_ms, has_levels=False),
+        AttachedTopic(topic=clicks, cluster=cluster, epoch_offset=0, polled_at=now - timedelta(hours=1)),
+    ]
+    for doubt in doubts:
+        doubt.save()
+        assert find_topics(rest, "unused") == [], doubt
+        doubt.delete()
+    assert find_topics(rest, "unused") == [CLICKS]
+
+    call(rest, "DELETE", f"{ROOT}/{CLICKS}")
+    create_topic(CLICKS)
+    assert find_topics(rest, "unused") == []
+
+
+def test_unused_topics_are_unknown_without_a_current_report(rest: Rest) -> None:
+    def is_unknown() -> bool:
+        return rest.call("GET", f"{TOPICS}?activity=unused").status_code == 409
+
+    CapacityReport.objects.all().delete()
+    assert rest.error("GET", f"{TOPICS}/acme/shop?activity=unused") == (409, "activity_unknown")
+    store(age_days=3)
+    assert is_unknown()
+
+    store(age_days=2)
+    assert not is_unknown()
+    now_ms = milliseconds(database_now())
+    StatsGap.objects.create(from_ms=now_ms - 4 * HOUR_MS, to_ms=now_ms - HOUR_MS)
+    assert is_unknown()
+
+    StatsGap.objects.all().delete()
+    store_capacity(list_days(6))
+    assert is_unknown()
+
+
+def test_topics_are_listed_with_the_retention_in_effect(rest: Rest, settings: Settings) -> None:
+    settings.SCALABLE_RETENTION_SECONDS = 86_400
+    call(rest, "POST", f"{SHOP}/retentionPolicy", {"retentionSeconds": -1})
+    call(rest, "POST", f"{ROOT}/{ORDERS}/retentionPolicy", {"retentionSeconds": 0})
+
+    retentions = {topic["name"]: topic["retentionSeconds"] for topic in rest.json(TOPICS)["topics"]}
+    assert retentions == {"orders": 0, "clicks": -1, "mails": 86_400, "logs": 86_400}

@@ -73,6 +73,9 @@ KEPT = {
     "scalable_consumerperiod",
     "scalable_usagestep",
     "scalable_deletedtopicstats",
+    "scalable_recordedday",
+    "scalable_recordedtopic",
+    "scalable_recordedusage",
     "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
     "scalable_endedproblem",
     "scalable_topicwriter",

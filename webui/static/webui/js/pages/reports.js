@@ -20,11 +20,11 @@ import { addDays, isDay, longDay } from "../reports/days.js";
 import { downloadMenu } from "../reports/download.js";
 import { mountJob } from "../reports/job.js";
 import { mountOutlooks } from "../reports/outlooks.js";
+import { mountPeriod } from "../reports/period.js";
 import { recommendationCards } from "../reports/recommendations.js";
 import { mountTopic, TOPIC_COLUMNS } from "../reports/topics.js";
 import { totalTiles } from "../reports/totals.js";
 import { unreadableBanner } from "../reports/unreadable.js";
-import { mountUnused } from "../reports/unused.js";
 import { mountUsage } from "../reports/usage.js";
 
 const INTERVAL_MS = 60_000;
@@ -134,8 +134,7 @@ function showCapacity({ capacity, today }, isNewReport) {
   }
 
   render(byId("capacity-headline"), capacityHeadline(capacity, today));
-  if (!capacityTables)
-    capacityTables = [mountOutlooks(), mountUsage(), mountConsumerHours(), mountUnused(() => shown.capacity)];
+  if (!capacityTables) capacityTables = [mountOutlooks(), mountUsage(), mountPeriod(), mountConsumerHours()];
   else if (isNewReport) for (const capacityTable of capacityTables) capacityTable.refresh();
 }
 

@@ -1,5 +1,6 @@
 /** The topic list. With `kind=classic`, it shows the classic topics of attached Pulsar clusters instead. */
 
+import { DURATION } from "../admin/units.js";
 import { mountClassicList } from "../classic/list.js";
 import { mountClassicNotice } from "../classic/notice.js";
 import { statusPill } from "../diagnosis/problems.js";
@@ -14,6 +15,7 @@ import {
   encodeName,
   format,
   h,
+  isAttached,
   onAction,
   pageUrl,
   params,
@@ -33,11 +35,13 @@ import { hasInvalidFilter, noMatches, readFilters } from "./filters.js";
 
 const isClassic = params.get("kind") === "classic";
 if (isClassic) {
-  for (const control of byId("filters").querySelectorAll("[name=property], [name=status]")) control.remove();
+  for (const control of byId("filters").querySelectorAll("[name=property], select")) control.remove();
 }
 const filters = bindFilters(byId("filters"));
 const search = () => params.get("search")?.trim();
 let classicCount = 0;
+/** @type {?Error} Why the server cannot tell which topics are unused. */
+let unknownActivity = null;
 
 /** @param {Api.TopicSummary} topic */
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
@@ -51,6 +55,12 @@ function statusCell(topic) {
   if (lastDecision?.rule === "CLUSTER_STALE") return pill("No current data", "warning");
   if (state !== "STEADY") return pill("Scaling", "accent");
   return statusPill(topic) ?? pill("Healthy", "success");
+}
+
+/** @param {Api.TopicSummary} topic */
+function retentionText({ retentionSeconds, namespace }) {
+  if (typeof retentionSeconds !== "number") return isAttached(namespace) ? "In Pulsar" : "Unknown";
+  return retentionSeconds < 0 ? "Forever" : DURATION.format(retentionSeconds);
 }
 
 /** @type {import("../kit/table.js").Column<Api.TopicSummary>[]} */
@@ -111,6 +121,7 @@ const columns = [
     numeric: true,
     cell: ({ stats }) => format.bytes(stats?.storageSize),
   },
+  { label: "Retention", priority: 1, numeric: true, cell: retentionText },
 ];
 
 /** @type {Record<string, (topic: Api.TopicSummary) => any>} */
@@ -127,15 +138,24 @@ const csvFields = {
   createdAt: (topic) => new Date(topic.createdAtMs).toISOString(),
   properties: (topic) => JSON.stringify(topic.properties),
   ...qualifierCsvFields((topic) => topic.stats),
+  retentionSeconds: (topic) => topic.retentionSeconds,
 };
 
 async function load(query) {
   if (hasInvalidFilter()) return { rows: [] };
 
   const criteria = { namespace: config.namespace, ...readFilters(filters) };
-  const page = await api.get("scalable-topics", { ...criteria, ...query });
-  return { ...page, rows: page.topics.map((topic) => ({ ...topic, stats: knownStats(topic.stats) })) };
+  try {
+    const page = await api.get("scalable-topics", { ...criteria, ...query });
+    return { ...page, rows: page.topics.map((topic) => ({ ...topic, stats: knownStats(topic.stats) })) };
+  } catch (error) {
+    if (error.code !== "activity_unknown") throw error;
+    return { rows: [], refusal: error };
+  }
 }
+
+const unknownActivityState = () =>
+  emptyState({ icon: "hourglass", title: "No topic is known to be unused", text: unknownActivity?.message });
 
 function empty() {
   if (!can("lookup")) {
@@ -166,7 +186,8 @@ function showScalableTopics() {
     csv: { filename: "topics", fields: csvFields },
     tools: byId("tools"),
     load,
-    empty: () => noMatches("topics", filters) ?? empty(),
+    onShow: (page) => (unknownActivity = "refusal" in page ? page.refusal : null),
+    empty: () => (unknownActivity ? unknownActivityState() : (noMatches("topics", filters) ?? empty())),
   });
 
   function onCount(count) {

@@ -25,7 +25,7 @@ export async function findCapacityReport() {
 
 /**
  * A link that saves all rows of a list.
- * @param {string} label @param {"usage.csv"|"outlooks.csv"|"consumers.csv"} file
+ * @param {string} label @param {"usage.csv"|"period.csv"|"outlooks.csv"|"consumers.csv"} file
  * @param {object} [query]
  */
 export function csvButton(label, file, query) {
@@ -35,15 +35,12 @@ export function csvButton(label, file, query) {
 
 /**
  * Put the topic's own name first, so that a narrow cell cuts off its namespace instead.
- * @param {Api.OwnerUsage} usage
+ * @param {Pick<Api.OwnerUsage, "topic"|"namespace">} usage
  */
 export function topicCell({ topic, namespace }) {
   const name = topic.slice(namespace.length + 1);
   return [h("a", { href: topicUrl(topic) }, name), h("span", { class: "muted small" }, ` · ${namespace}`)];
 }
-
-/** @param {Api.CapacityReport} report */
-export const countCompleteDays = ({ recordedDays }) => recordedDays.filter((day) => day.complete).length;
 
 /** Return every day from `first` to `last`. A short history starts earlier, so that its bars stay narrow. */
 export function chartDays(first, last) {

@@ -15,6 +15,15 @@ export const shortDay = dayFormat({ month: "short", day: "numeric" });
 /** "Thursday, March 5" */
 export const longDay = dayFormat({ weekday: "long", month: "long", day: "numeric" });
 
+/** "Mar 5, Mar 7 to Mar 9". @param {string[]} days In ascending order. */
+export function describeDays(days) {
+  const firsts = days.filter((day) => !days.includes(addDays(day, -1)));
+  const lasts = days.filter((day) => !days.includes(addDays(day, 1)));
+  const describe = (first, last) =>
+    first === last ? shortDay(first) : `${shortDay(first)} to ${shortDay(last)}`;
+  return firsts.map((first, index) => describe(first, lasts[index])).join(", ");
+}
+
 export function formatMinutes(minutes) {
   if (minutes === null) return "Unknown";
   return minutes ? format.duration(minutes * 60_000) : "None";
