@@ -16,12 +16,10 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from scalable.domain.reports.capacity import (
     CLUSTER_KINDS,
     COMPLETE_SHARE,
+    FIGURES_FILE,
     HISTORY_DAYS,
     PERIOD_FILE,
-    RESOURCES_FILE,
-    USAGE_FILE,
     WEEK,
-    ConsumerUsage,
     Day,
     Period,
 )
@@ -51,13 +49,14 @@ def write_report(session: SparkSession, location: str, *, day: date, created_at_
     existing = _read(session, location, [location], usage.TOPICS_FILE, usage.TOPIC_SCHEMA)
     limits = _read(session, location, [location], usage.LIMITS_FILE, usage.LIMIT_SCHEMA)
 
-    topic_days = recorded_days.join(existing.withColumn("exists", sf.lit(True)), list(_TOPIC), "left")
-
+    present = sf.broadcast(existing.withColumn("exists", sf.lit(True)))
+    topic_days = recorded_days.join(present, list(_TOPIC), "left")
     topics = summarize_usage(topic_days, period, watched=_list_watched_days(exported, period))
-    topics = add_subscriptions(topics, topic_days, period)
-    topics.write.json(f"{output}/{USAGE_FILE}", mode="overwrite")
     resources = collect_peaks(limits, topic_days, steps, period)
-    resources.write.json(f"{output}/{RESOURCES_FILE}", mode="overwrite")
+
+    # On little data, a query costs mostly its planning and its stages. So both results share one query.
+    lines = _to_lines(topics, "topic").union(_to_lines(resources, "resource"))
+    lines.write.mode("overwrite").text(f"{output}/{FIGURES_FILE}")
     write_bytes(f"{output}/{PERIOD_FILE}", msgspec.json.encode(period))
     return True
 
@@ -89,6 +88,11 @@ def _read(
     return reader.parquet(*(escape_glob(f"{folder}/{name}") for folder in folders))
 
 
+def _to_lines(rows: DataFrame, field: str) -> DataFrame:
+    """Encode each row as that field of a `Figures`."""
+    return rows.select(sf.to_json(sf.struct(sf.struct(*rows.columns).alias(field))))
+
+
 def _list_watched_days(exported: Mapping[date, usage.Coverage], period: Period) -> list[date]:
     """Return the complete days since the last day of which some traffic may be missing from the history."""
     first = period.last_day
@@ -106,22 +110,37 @@ def _list_watched_days(exported: Mapping[date, usage.Coverage], period: Period) 
 
 def summarize_usage(topic_days: DataFrame, period: Period, *, watched: Sequence[date]) -> DataFrame:
     """Return a `TopicUsage` for each existing topic, and one for the deleted topics of each namespace."""
-    exists = sf.col("exists")
-    owned = topic_days.withColumns(
+    # Each day yields a row for itself, and one without a `day` for each of its subscriptions in the week.
+    exists, day, subscription = sf.col("exists"), sf.col("day"), sf.col("subscription")
+    subscriptions = sf.when(day.isin(period.week), sf.col("subscriptions"))
+    parts = sf.concat(sf.array(sf.lit(None)), sf.coalesce(subscriptions, sf.array()))
+    rows = topic_days.withColumn("subscription", sf.explode(parts)).withColumns(
         {
             "name": sf.when(exists, sf.col("name")),
             "incarnation": sf.when(exists, sf.col("incarnation")),
             "storage_bytes": sf.element_at("hourly_storage_bytes", -1),
+            "day": sf.when(subscription.isNull(), day),
+            "subscription_name": subscription["name"],
+            # The subscriptions of two deleted topics stay apart, because each has its own peak.
+            "subscribed": sf.when(subscription.isNotNull(), sf.col("incarnation")),
         }
+    )
+
+    consumer_usage = sf.struct(
+        sf.col("subscription_name").alias("name"),
+        sf.sum("subscription.consumer_hours").alias("consumer_hours"),
+        sf.sum("subscription.observed_hours").alias("observed_hours"),
+        sf.max("subscription.peak_consumers").alias("peak_consumers"),
     )
     # Both aggregations can use this one shuffle.
     days = (
-        owned.repartition(*_TOPIC)
-        .groupBy(*_TOPIC, "day")
+        rows.repartition(*_TOPIC)
+        .groupBy(*_TOPIC, "day", "subscribed", "subscription_name")
         .agg(
             *(sf.sum(name).alias(name) for name in _MEASURES),
             *(sf.min(name).alias(name) for name in ("created_at_ms", "is_watched", "is_replicated")),
             sf.max("is_incomplete").alias("is_incomplete"),  # It is null in the files of version 0.6.
+            consumer_usage.alias("consumers"),
         )
     )
 
@@ -134,36 +153,18 @@ def summarize_usage(topic_days: DataFrame, period: Period, *, watched: Sequence[
         _add_up(period.week).alias("week"),
         _add_up(compared).alias("compared_week"),
         _add_up([day - WEEK for day in compared]).alias("previous_week"),
-        sf.sort_array(sf.collect_list(sf.struct("day", *_MEASURES))).alias("days"),
+        _list_sorted(sf.struct("day", *_MEASURES), where=day.isNotNull()).alias("days"),
         _count_days_since(was_written | was_read, watched).alias("idle_days"),
         _count_days_since(was_read, watched).alias("unread_days"),
-        sf.sort_array(sf.collect_list(sf.when(sf.col("is_incomplete"), sf.col("day")))).alias(
-            "incomplete_days"
+        _list_sorted(day, where=sf.col("is_incomplete")).alias("incomplete_days"),
+        _list_sorted(sf.col("consumers"), where=sf.col("consumers.peak_consumers") > 0).alias(
+            "subscriptions"
         ),
     )
 
 
-def add_subscriptions(topics: DataFrame, topic_days: DataFrame, period: Period) -> DataFrame:
-    """Give each `TopicUsage` its `subscriptions`. The days that version 0.8 or older exported have none."""
-    week_days = topic_days.where(sf.col("day").isin(period.week))
-    days = week_days.select("tenant", "namespace", "incarnation", "exists", sf.inline("subscriptions"))
-    weeks = days.groupBy("tenant", "namespace", "incarnation", "exists", "name").agg(
-        sf.sum("consumer_hours").alias("consumer_hours"),
-        sf.sum("observed_hours").alias("observed_hours"),
-        sf.max("peak_consumers").alias("peak_consumers"),
-    )
-
-    # The deleted topics of a namespace share one row, which has no incarnation.
-    owner = _key("tenant", "namespace", sf.when(sf.col("exists"), sf.col("incarnation")))
-    subscription = sf.struct(*ConsumerUsage.__struct_fields__)
-    lists = (
-        weeks.where(sf.col("peak_consumers") > 0)
-        .groupBy(owner.alias("owner"))
-        .agg(sf.sort_array(sf.collect_list(subscription)).alias("subscriptions"))
-    )
-
-    keyed = topics.withColumn("owner", _key("tenant", "namespace", "incarnation"))
-    return keyed.join(lists, "owner", "left").drop("owner")
+def _list_sorted(value: Column, *, where: Column) -> Column:
+    return sf.sort_array(sf.collect_list(sf.when(where, value)))
 
 
 def _add_up(days: Sequence[date]) -> Column:
@@ -189,18 +190,37 @@ def collect_peaks(limits: DataFrame, topic_days: DataFrame, steps: DataFrame, pe
     """Return a `Resource` for each limit."""
     keyed = limits.withColumn("key", _key("kind", "tenant", "namespace", "incarnation"))
     owners = keyed.select("key", sf.col("created_at_ms").alias("owner_created_at_ms"))
-    peaks = _find_cluster_peaks(steps).unionByName(
-        _find_quota_peaks(topic_days, owners), allowMissingColumns=True
+
+    # The limits come along as rows without a day, which saves the stages of a join.
+    rows = (
+        _list_cluster_steps(steps)
+        .unionByName(_list_quota_hours(topic_days, owners), allowMissingColumns=True)
+        .unionByName(keyed.select("key", sf.struct(*limits.columns).alias("limit")), allowMissingColumns=True)
+    )
+    # The topics under a quota can peak at different times, so their sizes are added up by the hour.
+    day = sf.col("day")
+    by_step = rows.groupBy("key", "day", "step").agg(
+        sf.sum("value").alias("value"), sf.max("busiest").alias("busiest"), sf.max("limit").alias("limit")
     )
 
-    day = sf.col("day")
-    is_complete = day.isin(period.complete_days) & sf.col("is_measured")
-    peak = sf.struct("day", "value", is_complete.alias("is_complete"))
-    series = peaks.groupBy("key").agg(
-        sf.sort_array(sf.collect_list(peak)).alias("peaks"),
+    # The topics' history can be complete although the nodes' is not, as on the day of an upgrade.
+    has_enough_steps = sf.count("*") * USAGE_STEP_MS >= COMPLETE_SHARE * DAY_MS
+    is_measured = has_enough_steps | ~sf.col("key").isin(list(CLUSTER_KINDS))
+    by_day = (
+        by_step.repartition("key")
+        .groupBy("key", "day")
+        .agg(
+            *(sf.max(name).alias(name) for name in ("value", "busiest", "limit")),
+            (day.isin(period.complete_days) & is_measured).alias("is_complete"),
+        )
+    )
+
+    resources = by_day.groupBy("key").agg(
+        sf.max("limit").alias("limit"),
+        _list_sorted(sf.struct("day", "value", "is_complete"), where=day.isNotNull()).alias("peaks"),
         sf.max(sf.when(day.isin(period.week), sf.col("busiest"))).alias("busiest"),
     )
-    return keyed.join(series, "key", "left").select(*limits.columns, "peaks", "busiest.*")
+    return resources.where(sf.col("limit").isNotNull()).select("limit.*", "peaks", "busiest.*")
 
 
 def _key(*parts: str | Column) -> Column:
@@ -208,35 +228,22 @@ def _key(*parts: str | Column) -> Column:
     return sf.concat_ws("/", *parts)
 
 
-def _find_cluster_peaks(steps: DataFrame) -> DataFrame:
-    values = steps.unpivot(["day", "busiest_node", "busiest_node_ratio"], list(CLUSTER_KINDS), "key", "value")
+def _list_cluster_steps(steps: DataFrame) -> DataFrame:
+    kept = ["day", "start_ms", "busiest_node", "busiest_node_ratio"]
+    values = steps.unpivot(kept, list(CLUSTER_KINDS), "key", "value").where(sf.col("value").isNotNull())
     busiest = sf.when(sf.col("key") == "node_cpu", sf.struct("busiest_node_ratio", "busiest_node"))
-    return (
-        values.where(sf.col("value").isNotNull())
-        .groupBy("key", "day")
-        .agg(
-            sf.max("value").alias("value"),
-            # The topics' history can be complete although the nodes' is not, as on the day of an upgrade.
-            (sf.count("*") * USAGE_STEP_MS >= COMPLETE_SHARE * DAY_MS).alias("is_measured"),
-            sf.max(busiest).alias("busiest"),
-        )
-    )
+    return values.select("key", "day", sf.col("start_ms").alias("step"), "value", busiest.alias("busiest"))
 
 
-def _find_quota_peaks(topic_days: DataFrame, owners: DataFrame) -> DataFrame:
-    """Add up the sizes under each quota by the hour, because its topics can peak at different times."""
+def _list_quota_hours(topic_days: DataFrame, owners: DataFrame) -> DataFrame:
+    """Return each topic's hourly sizes under each of its quotas."""
     quotas = sf.array(
         _key(sf.lit("tenant_storage"), "tenant"),
         _key(sf.lit("total_storage"), "tenant", "namespace"),
         _key(sf.lit("storage"), "tenant", "namespace", "incarnation"),
     )
-    named = topic_days.withColumn("key", sf.explode(quotas)).join(owners, "key")
+    named = topic_days.withColumn("key", sf.explode(quotas)).join(sf.broadcast(owners), "key")
 
     # A deleted topic that is older than its tenant or namespace belonged to an earlier one of the same name.
     limited = named.where(sf.col("exists") | (sf.col("created_at_ms") >= sf.col("owner_created_at_ms")))
-
-    hours = limited.select("key", "day", sf.posexplode("hourly_storage_bytes").alias("hour", "size_bytes"))
-    sizes = hours.groupBy("key", "day", "hour").agg(sf.sum("size_bytes").alias("size_bytes"))
-    return sizes.groupBy("key", "day").agg(
-        sf.max("size_bytes").cast("double").alias("value"), sf.lit(True).alias("is_measured")
-    )
+    return limited.select("key", "day", sf.posexplode("hourly_storage_bytes").alias("step", "value"))

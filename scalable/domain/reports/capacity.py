@@ -25,9 +25,8 @@ COMPLETE_SHARE = 0.9
 WEEK = timedelta(days=WEEK_DAYS)
 
 PERIOD_FILE = "period.json"
-RESOURCES_FILE = "resources.json"
-USAGE_FILE = "usage.json"
-"""The job's output: a `Period`, one `Resource` per line, and one `TopicUsage` per line."""
+FIGURES_FILE = "figures.json"
+"""The job's output: a `Period`, and one `Figures` per line."""
 
 
 class Day(msgspec.Struct, frozen=True):
@@ -184,6 +183,13 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     """For `node_cpu`, the URL of the node that came closest to its own limit in the last week."""
     busiest_node_ratio: float | None = None
     """The share of its CPU limit that this node used in its busiest five minutes."""
+
+
+class Figures(msgspec.Struct, frozen=True):
+    """A line of the job's output, which has one of these fields."""
+
+    topic: TopicUsage | None = None
+    resource: Resource | None = None
 
 
 class Outlook(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,13 +8,12 @@ from django.conf import settings
 
 from scalable import locations
 from scalable.domain.reports.capacity import (
+    FIGURES_FILE,
     PERIOD_FILE,
-    RESOURCES_FILE,
-    USAGE_FILE,
     CapacityReport,
+    Figures,
     Period,
     Resource,
-    TopicUsage,
     build_report,
 )
 from scalable.domain.reports.usage_history import (
@@ -177,8 +176,8 @@ def _list_cluster_resources(now_ms: int) -> list[Resource]:
 def read_capacity_report(location: str) -> CapacityReport:
     """Read a job's output, and apply the rules to it. Raises OSError or msgspec.DecodeError."""
     period = msgspec.json.decode(locations.read_bytes(f"{location}/{PERIOD_FILE}"), type=Period)
-    resources = msgspec.json.Decoder(Resource).decode_lines(
-        locations.read_bytes(f"{location}/{RESOURCES_FILE}")
-    )
-    topics = msgspec.json.Decoder(TopicUsage).decode_lines(locations.read_bytes(f"{location}/{USAGE_FILE}"))
+    lines = msgspec.json.Decoder(Figures).decode_lines(locations.read_bytes(f"{location}/{FIGURES_FILE}"))
+
+    resources = [line.resource for line in lines if line.resource]
+    topics = [line.topic for line in lines if line.topic]
     return build_report(period, resources, topics)

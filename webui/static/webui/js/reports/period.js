@@ -45,7 +45,7 @@ function formatMeasure(sums, measure) {
   const lacksLoad = LOAD_MEASURES.includes(measure) && !sums.loadComplete;
   const lacksTraffic = TRAFFIC_MEASURES.includes(measure) && !sums.trafficComplete;
   if (!lacksLoad && !lacksTraffic) return text;
-  return value ? `≥ ${text}` : "Unknown";
+  return value ? `≥ ${text}` : "None known";
 }
 
 /** @param {Api.PeriodGroup} group */
@@ -90,7 +90,12 @@ async function load({ limit, offset, sort, descending }) {
   const period = params.get("period") || "this-month";
   const grouping = chosenGrouping();
   const property = params.get("period-property")?.trim() || DEFAULT_PROPERTY;
-  const query = { period, sort, descending, ...(grouping === "property" ? { property } : { groupBy: grouping }) };
+  const query = {
+    period,
+    sort,
+    descending,
+    ...(grouping === "property" ? { property } : { groupBy: grouping }),
+  };
 
   const report = await getCapacity("scalable-capacity/period", { ...query, limit, offset });
   return { rows: report.groups, nextOffset: report.nextOffset, report, query };
@@ -109,7 +114,12 @@ function gapsBanner({ total, missingDays, partialDays, daysLackingLoad }) {
 /** @param {Api.PeriodSums} total */
 function totalTiles(total) {
   return Object.entries(MEASURES).map(([measure, { label }]) =>
-    h("div", { class: "kpi" }, h("span", { class: "muted small" }, label), h("strong", {}, formatMeasure(total, measure))),
+    h(
+      "div",
+      { class: "measure kpi" },
+      h("span", { class: "muted small" }, label),
+      h("strong", {}, formatMeasure(total, measure)),
+    ),
   );
 }
 
@@ -135,7 +145,10 @@ export function mountPeriod() {
     if (document.activeElement !== last) last.value = report.lastDay;
 
     const days = `${report.firstDay}..${report.lastDay}`;
-    render(byId("period-tools"), report.total && csvButton("the period", "period.csv", { ...query, period: days }));
+    render(
+      byId("period-tools"),
+      report.total && csvButton("the period", "period.csv", { ...query, period: days }),
+    );
     render(byId("period-gaps"), gapsBanner(report));
     render(byId("period-totals"), report.total && totalTiles(report.total));
   }
@@ -146,7 +159,12 @@ export function mountPeriod() {
     byId("period-property").hidden = grouping !== "property";
     render(
       byId("period-choice"),
-      segmented({ label: "Period", options: PERIODS, value: period, onchange: (value) => params.set({ period: value }) }),
+      segmented({
+        label: "Period",
+        options: PERIODS,
+        value: period,
+        onchange: (value) => params.set({ period: value }),
+      }),
     );
     render(
       byId("period-grouping"),
@@ -175,7 +193,9 @@ export function mountPeriod() {
     empty: () =>
       emptyState({
         title: "No usage was recorded on these days",
-        text: firstKeptDay ? `The records start on ${shortDay(firstKeptDay)}.` : "The next report starts the records.",
+        text: firstKeptDay
+          ? `The records start on ${shortDay(firstKeptDay)}.`
+          : "The next report starts the records.",
       }),
   });
 }
