@@ -17,15 +17,18 @@ from scalable.domain.reports.capacity import (
     Day,
     Period,
     Resource,
+    TopicUsage,
     Usage,
     build_report,
 )
+from scalable.domain.reports.usage_history import TopicDayUsage
 from scalable.domain.segments import LayoutChange, PlannedSegment
 from scalable.metadata.autoscale import AUTOSCALER
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.reports.periods import DayRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.models import Namespace, Operation, Segment, Tenant, Topic
-from scalable.services.reports import capacity, daily
+from scalable.services.reports import capacity, daily, periods
 from scalable.wire.load import MAX_REPORTED_ROLLUPS, ROLLUP_PARTS
 from tools.company import plan
 from tools.old_topic import add_history
@@ -158,6 +161,30 @@ def store_capacity_report() -> None:
     )
     resources = [Resource(kind=kind) for kind in CLUSTER_KINDS]
     capacity.store_report(report=build_report(period, resources, topics))
+
+    stored = Topic.objects.in_bulk(incarnations.values())
+    for index, day in enumerate(days):
+        recorded = [_record_day(usage, index, stored[usage.incarnation]) for usage in topics]
+        periods.store_day(DayRecord(day, is_over=True, is_complete=True), recorded)
+
+
+def _record_day(usage: TopicUsage, index: int, topic: Topic) -> TopicDayUsage:
+    day = usage.days[index]
+    return TopicDayUsage(
+        incarnation=topic.pk,
+        tenant=usage.tenant,
+        namespace=usage.namespace,
+        name=topic.name,
+        created_at_ms=milliseconds(topic.created_at),
+        is_watched=True,
+        messages_in=day.messages_in,
+        bytes_in=day.bytes_in,
+        messages_out=day.messages_out,
+        bytes_out=day.bytes_out,
+        segment_hours=day.segment_hours,
+        hourly_storage_bytes=[day.storage_bytes] * 24,
+        properties=topic.properties,
+    )
 
 
 def _generate_usage(topic: plan.Topic, days: list[date]) -> list[Usage]:

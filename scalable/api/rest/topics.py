@@ -32,8 +32,8 @@ from scalable.domain.configuration.settings import RETENTION
 from scalable.domain.contacts import Contact
 from scalable.domain.diagnosis.problems import StatusFilter
 from scalable.domain.errors import (
-    ChangeConflict,
     ActivityUnknown,
+    ChangeConflict,
     ClassicNameTaken,
     EpochMismatch,
     InvalidFilter,
