@@ -1,6 +1,7 @@
 """Describe the changes of layouts and settings that may explain a problem."""
 
 import json
+import re
 from collections.abc import Collection, Mapping
 from typing import Any, Literal, NamedTuple
 
@@ -148,6 +149,16 @@ def _only_adds_actions(before: Any, after: Any) -> bool:
 
 def describe_rival(action: str, before: Any, after: Any) -> str:
     """Describe any audit event for a caller who may make the same change."""
+    text = _describe_change(action, before, after)
+    # A form shows this, so `maxSegments` becomes two words. Quoted values stay as they are.
+    return re.sub(r'"(?:\\.|[^"\\])*"|(?<=[a-z])([A-Z])(?=[a-z])', _lower_letter, text)
+
+
+def _lower_letter(match: re.Match[str]) -> str:
+    return f" {match[1].lower()}" if match[1] else match[0]
+
+
+def _describe_change(action: str, before: Any, after: Any) -> str:
     if action in SETTING_ACTIONS:
         return _describe_settings(action, before or {}, after or {}, with_values=True)
 

@@ -8,16 +8,15 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Route, expect
 
-from scalable.models import Problem
-from scalable.services.diagnosis.runs import diagnose
 from tests.support.console import DESKTOP, Console
+from tests.support.problems import Runs, finding
 from tests.support.ws.peers import run_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
 
 ORDERS = "scalable/public/default/orders"
 ONE_WAY_SECONDS = 0.1
-CONFLICT = re.compile("user:(ann|bob) has changed (it|this)")
+CONFLICT = re.compile("user:(ann|bob) has changed it")
 OUTCOME = "dialog[open] .alert:is(.warning, .danger):has-text('has changed'), #toasts .alert"
 
 
@@ -94,16 +93,17 @@ async def test_second_pause_is_told_of_the_first(console: Console, users: list[C
     assert (pause["by"], pause["untilMs"]) == ("user:ann", None)
 
 
-async def test_both_silences_stay(console: Console, users: list[Console]) -> None:
+async def test_both_silences_stay(
+    console: Console, users: list[Console], monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def fill(user: Console, silence: tuple[str, str]) -> None:
         await user.open("/problems")
         await user.page.get_by_role("button", name="Silence…").first.click()
         await user.page.get_by_label("Note").fill(silence[0])
         await user.page.get_by_label("Duration").select_option(silence[1])
 
-    await run_sync(diagnose)  # No worker runs, which is a problem.
-    assert await run_sync(Problem.objects.exists)
-
+    console.call("PUT", f"{ORDERS}/subscriptions/billing")
+    await run_sync(lambda: Runs(monkeypatch).find(finding("public/default/orders", subject="billing")))
     await race(users, fill, ("Retired", "604800"), ("Looking into it", "3600"))
     silences = console.call("GET", "scalable-problems/silences")["silences"]
     assert {(silence["createdBy"], silence["note"]) for silence in silences} == {

@@ -374,14 +374,14 @@ function openAction(run, onFinish) {
     if (run.done.size === rows.length) return;
 
     live.refresh();
+    const notDone = `Not done for ${format.count(rows.length - run.done.size, bulk.noun)}`;
     if (run.conflict) {
-      const reason = `Not done for ${format.count(rows.length - run.done.size, bulk.noun)}. Someone else has made a change meanwhile.`;
-      throw new api.ApiError(409, { ...run.conflict, reason });
+      const problem = `${notDone}, because someone else has made a change meanwhile`;
+      const fields = { ...run.conflict.fields, problem };
+      throw new api.ApiError(409, { code: run.conflict.code, reason: `${problem}.`, fields });
     }
-    if (run.remaining.length === 0) {
-      const reason = `Not done for ${format.count(rows.length - run.done.size, bulk.noun)}.`;
-      throw new api.ApiError(409, { reason, hint: "See the list." });
-    }
+    if (run.remaining.length === 0)
+      throw new api.ApiError(409, { reason: `${notDone}.`, hint: "See the list." });
     if (run.sendable.length === 0) {
       const reason = `The outcome is unknown for ${format.count(run.remaining.length, bulk.noun)}.`;
       throw new api.ApiError(409, { reason, hint: "This dialog does not repeat the request." });

@@ -141,7 +141,8 @@ export function actionForm(action, precondition) {
     }
 
     const actions = button("Continue anyway…", { onclick: overrule });
-    render(problem, banner({ tone: "warning", title: error.reason, text: "Cancel to keep it.", actions }));
+    const title = `${error.fields.problem}.`;
+    render(problem, banner({ tone: "warning", title, text: "Cancel to keep that change.", actions }));
   }
 
   function update() {

@@ -123,8 +123,9 @@ export class Precondition {
 }
 
 /**
- * Return whether the user may overrule an error. What is deleted or replaced needs a new dialog instead.
+ * Return whether the user may overrule an error. What is deleted or replaced needs a new dialog instead,
+ * and a list of changes needs other old values.
  * @param {{code?: string, fields?: any}} error
  */
 export const canOverrule = ({ code, fields }) =>
-  code === "change_conflict" && !fields.gone && Boolean(snapshotOf(fields));
+  code === "change_conflict" && !fields.gone && !("changeIndex" in fields) && Boolean(snapshotOf(fields));

@@ -1,7 +1,7 @@
 /** The dialog that shows a policy's changes and saves them. */
 
 import { applyChanges } from "../admin/changes.js";
-import { actionDialog, h } from "../kit/index.js";
+import { actionDialog, api, h } from "../kit/index.js";
 import { cliPairs, describeValue, FIELDS, labelWithUnit, toText } from "./policy_fields.js";
 
 export const changedFields = (before, after) =>
@@ -34,8 +34,17 @@ export function savePolicy(target, saved, listEdits) {
       path: "configuration/changes",
       body: { changes: changes(values), allowDisruption: true },
     }),
-    send: (values) => applyChanges(changes(values), { allowDisruption: true }),
+    send: (values) => applyChanges(changes(values), { allowDisruption: true }).catch(explainConflict),
   };
+}
+
+/** @param {api.ApiError} error */
+function explainConflict(error) {
+  if (error.code !== "change_conflict") throw error;
+  throw new api.ApiError(409, {
+    reason: `The policy was not saved, because ${describeIgnored(error.fields.problem)}.`,
+    hint: "Cancel, and review your change again.",
+  });
 }
 
 /**
