@@ -36,7 +36,8 @@ BILLING_PAGE = f"{ORDERS_PAGE}/subscriptions?subscription=billing"
 MAIL_PAGE = f"{ORDERS_PAGE}/subscriptions?subscription=mail"
 NAMESPACE_PAGE = "/namespaces/public/default"
 LONG = "x" * 300
-EXISTS, GONE, CHANGED = Attempt("already"), Attempt("deleted it already"), "Someone else|changed"
+EXISTS, GONE, CHANGED = Attempt("already"), Attempt("deleted it already"), "has (changed|edited|removed)"
+STALE = Attempt(CHANGED)
 
 
 @pytest.fixture(autouse=True)
@@ -245,7 +246,7 @@ async def test_access(trials):
             ["devs > Manage", "Remove mapping"],
             result=("roleMappings", r'"mappings":\[\]'),
             again=Attempt(opens=["testers > Manage", "Remove mapping"]),
-            late=Attempt("has removed", {"role": "late"}, ["devs > Manage", "Change role"]),
+            late=Attempt("has changed it", {"role": "late"}, ["devs > Manage", "Change role"]),
         ),
         Form(
             "/access",
@@ -380,12 +381,13 @@ async def test_subscriptions(trials):
         ),
         Form(BILLING_PAGE, ["More", "Skip…"], result=backlog(12), late=Attempt("left the backlog")),
         Form(BILLING_PAGE, ["Undo…"], result=backlog(16), late=Attempt("Cannot undo")),
-        Form(BILLING_PAGE, ["More", "Clear backlog…"], result=backlog(0)),
+        Form(BILLING_PAGE, ["More", "Clear backlog…"], result=backlog(0), late=STALE),
         Form(
             BILLING_PAGE,
             ["Reset…"],
             result=backlog(20),
             bad=[({"start": "time", "timestamp": "2100-01-01T00:00"}, "in the future")],
+            late=STALE,
         ),
         Form(
             BILLING_PAGE,
@@ -394,7 +396,7 @@ async def test_subscriptions(trials):
             (BILLING, '"untilMs":null'),
             bad=[({"end": "time", "untilMs": "2020-01-01T00:00"}, "future")],
             again=Attempt(values={"end": "resume"}, opens=["Change end…"]),
-            late=Attempt("existing pause stays", {"end": "15"}),
+            late=Attempt(CHANGED, {"end": "15"}),
         ),
         Form(
             BILLING_PAGE,
@@ -584,10 +586,10 @@ async def test_bulk_actions(trials):
             [all_rows, "Pause…"],
             {"end": "resume"},
             (BILLING, '"untilMs":null'),
-            late=Attempt(values={"end": "15"}),
+            late=Attempt(CHANGED, {"end": "15"}),
         ),
         Form(page, [all_rows, "Resume…"], result=(BILLING, '^(?!.*"untilMs")')),
-        Form(page, [all_rows, "Clear backlog…"], result=backlog(0)),
+        Form(page, [all_rows, "Clear backlog…"], result=backlog(0), late=STALE),
         Form(
             page,
             [all_rows, "Undo…"],
@@ -595,13 +597,14 @@ async def test_bulk_actions(trials):
             bad=[({"minutes": "0"}, "1")],
             late=Attempt("Cannot undo"),
         ),
-        Form("/topics", [all_rows, "Clear backlogs…"], result=backlog(0)),
+        Form("/topics", [all_rows, "Clear backlogs…"], result=backlog(0), late=STALE),
         Form(
             page,
             [all_rows, "Reset…"],
             {"start": "earliest"},
             backlog(20),
             bad=[({"start": "time", "timestamp": "2100-01-01T00:00"}, "in the future")],
+            late=STALE,
         ),
         Form(
             page,
@@ -656,8 +659,8 @@ async def test_replication(trials):
             again=Attempt(values={"backlogQuotaBytes": "3 GiB"}),
             late=Attempt(CHANGED, {"backlogQuotaBytes": "4 GiB"}),
         ),
-        on_rules("Pause", result=(rules, '^(?!.*"paused":false)')),
-        on_rules("Resume", result=(rules, '^(?!.*"paused":true)')),
+        on_rules("Pause", late=STALE, result=(rules, '^(?!.*"paused":false)')),
+        on_rules("Resume", late=STALE, result=(rules, '^(?!.*"paused":true)')),
         on_rules("Acknowledge gaps", result=(rules, "^(?!.*dropped)")),
         on_rules(
             "Remove rule", values={"force": True}, late=Attempt("refused"), result=(rules, r'"rules":\[\]')
@@ -722,11 +725,11 @@ async def test_problems_webhooks_and_jobs(trials, closed_url, monkeypatch):
             hooks,
             ["on-call", "spare"],
             "Mute…",
-            bad=[({"seconds": "999 d"}, "Enter at most")],
-            late=Attempt(),
+            bad=[({"seconds": "999 d"}, "Enter at most"), ({"seconds": "0 s"}, "at least 1 s")],
+            late=STALE,
             result=("webhooks", '^(?!.*"mutedUntilMs":null)'),
         ),
-        Form(hooks, ["on-call > More", "Replace secret…"]),
+        Form(hooks, ["on-call > More", "Replace secret…"], late=STALE),
         Form(
             hooks,
             ["Allow origin…"],
@@ -910,7 +913,8 @@ async def test_operator_actions(trials, processes, repeat):
             tasks,
             [f"Pause: {task}"],
             again=Attempt(opens=[f"Resume: {task}"]),
-            result=("schedules", f'"{task}"[^}}]*"paused":true'),
+            late=STALE,
+            result=("schedules", f'"{task}"[^}}]*"paused":false'),
         ),
         Form(tasks, [f"Run now: {task}"]),
     )
@@ -927,7 +931,7 @@ async def test_pauses_of_writes_and_rate_limits(trials):
             {"roles": "importer ", "end": "240", "reason": "Bad prices"},
             (pauses, '(?=.*"importer")(?=.*"Bad prices")'),
             bad=[({"roles": LONG}, "is not a valid name"), past],
-            late=Attempt("existing pause stays", {"end": "15", "reason": "Late"}),
+            late=Attempt(CHANGED, {"end": "15", "reason": "Late"}),
         ),
         Form(
             page,

@@ -59,6 +59,7 @@ async def test_attached_cluster(trials, pulsar_cluster, pulsar_namespace, closed
             ["css=button.pill[aria-haspopup=dialog]"],
             {"mode": "observe"},
             again=Attempt(values={"mode": "inherit"}),
+            late=Attempt("has changed it"),
             prepare=poll,
         ),
         Form(
