@@ -53,6 +53,10 @@ def _list_roles(before: Values, after: Values) -> set[str]:
     return {*before, *after}
 
 
+def _list_grant_kinds(before: Values, after: Values) -> set[str]:
+    return {"temporary" if "endsAtMs" in {**before, **after} else "standing"}
+
+
 def _list_peers(before: Values, after: Values) -> set[str]:
     return {values["peer"] for values in (before, after) if "peer" in values}
 
@@ -101,7 +105,7 @@ for _action in {
 }:
     _declare(_action, list_parts=list_changed_fields)
 
-_declare("grant.set", "grant.remove")
+_declare("grant.set", "grant.remove", "grant.set_temporary", "grant.end", list_parts=_list_grant_kinds)
 _declare("mapping.set", "mapping.remove")
 _declare("peer.set", "peer.delete")
 _declare("pulsar.mode")

@@ -86,6 +86,7 @@ CLUSTER_ACTIONS = {
     "grant.end": Action("Temporary grant ended", GRANT.may_cause),
     "grant.remove": Action("Grant removed", GRANT.may_cause),
     "grant.set": Action("Grant changed", GRANT.may_cause),
+    "grant.set_temporary": Action("Temporary grant set", ()),
     "peer.delete": Action("Peer deleted", ("replication",)),
     "peer.set": Action("Peer changed", ("replication",)),
     "schedule.pause": Action("Periodic task paused", ("service",)),

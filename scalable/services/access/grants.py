@@ -32,7 +32,7 @@ from scalable.metadata import access, namespaces, temporary_grants, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis.problems import filter_by_status
 from scalable.metadata.topics import Page, TopicFilter
-from scalable.services import audit, limits, versions
+from scalable.services import audit, limits, preconditions, versions
 from scalable.services.access import authorization
 from scalable.services.access.authorization import rules, visible_scopes
 
@@ -308,6 +308,9 @@ def grant_temporarily(
     with transaction.atomic():
         _lock_scope(scope)
         before = temporary_grants.lock(scope, role)
+        # The request's precondition has the action of its endpoint.
+        preconditions.check("grant.set", _audit_target(scope, role), after=_describe_temporary(wanted))
+
         if before is None:
             _check_temporary_quota(scope)
         elif before.ends_at_ms <= now_ms:

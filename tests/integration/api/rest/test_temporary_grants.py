@@ -153,6 +153,23 @@ def test_revocation_removes_both_grants_unless_it_names_one(rest, query, kept):
     assert read_permissions("ada") - {"lookup"} == kept
 
 
+@pytest.mark.django_db(transaction=True)
+def test_change_conflicts_only_with_an_unseen_grant_of_its_own_kind(rest):
+    def take_snapshot():
+        response = rest.call("GET", TEMPORARY, Prefer="snapshot")
+        return {"X_Scalable_If_Unchanged": response["X-Scalable-Snapshot"]}
+
+    path = f"{SCOPE}/permissions/ada"
+    seen = take_snapshot()
+    grant("ada", "read", seconds=60)
+    assert rest.error("POST", f"{path}?ttlSeconds=900", ["read"], **seen) == (409, "change_conflict")
+    assert rest.call("POST", path, ["lookup"], **seen).status_code < 300
+
+    seen = take_snapshot()
+    rest.call("DELETE", f"{path}?temporary=true")
+    assert rest.error("POST", f"{path}?ttlSeconds=900", ["read"], **seen) == (409, "change_conflict")
+
+
 def test_grant_goes_with_its_topic_or_user(rest):
     grant("app", "read", seconds=3600, on=ORDERS)
     grant("user:ada", "read", seconds=3600)

@@ -137,7 +137,7 @@ const describe = (names) => names.toSorted().join(", ") || "none";
 /** @param {Api.RoleGrant & {ttlSeconds: number}} grant @param {string[]} shown */
 async function reviewTemporary({ role, scope, actions, ttlSeconds }, shown) {
   const kept = (await readDirectGrants(scope)).get(role);
-  const description = kept && `${role} also has ${describe(kept)} there without an end, and keeps that`;
+  const description = kept && `the role also has ${describe(kept)} there without an end, and keeps that`;
   return {
     change: { target: scope, role },
     label: "Temporary grant",

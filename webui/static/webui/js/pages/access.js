@@ -73,7 +73,10 @@ function tenantAdminsNotice(admins) {
 function showGrants(element) {
   const notice = h("div", { class: "notice" });
   element.before(notice);
-  showTemporaryGrants(byId("temporary-grants"), () => ({ search: params.get("search") }));
+  // The few temporary grants come first, or a page of standing ones would hide them.
+  const temporary = byId("temporary-grants");
+  showTemporaryGrants(temporary, () => ({ search: params.get("search") }));
+  temporary.append(h("h3", {}, "Standing grants"));
   remoteTable(element, {
     label: "Grants",
     key: ({ role, scope }) => `${role}/${scope}`,
