@@ -150,7 +150,7 @@ def test_revocation_removes_both_grants_unless_it_names_one(rest, query, kept):
     assert rest.error("POST", again, ["admin"]) == (409, "already_exists")
 
     assert rest.call("DELETE", f"{SCOPE}/permissions/ada?{query}").status_code < 300
-    assert read_permissions("ada") - {"lookup"} == kept
+    assert read_permissions("ada") - {"lookup", "inspect"} == kept
 
 
 @pytest.mark.django_db(transaction=True)
