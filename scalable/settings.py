@@ -622,6 +622,7 @@ STATIC_URL = f"{_node.path}/static/"
 STORAGES = {"staticfiles": {"BACKEND": "webui.assets.FingerprintStorage"}}
 WHITENOISE_USE_FINDERS = True
 WHITENOISE_MAX_AGE = 60
+WHITENOISE_MIMETYPES = {"speculation_rules.json": "application/speculationrules+json"}
 
 _ADMIN_TONES = {"red": "danger", "orange": "warning", "green": "success", "blue": "info", "purple": "primary"}
 UNFOLD = {

@@ -26,15 +26,12 @@ OUTPUT = SOURCES / "built"
 WORKSPACE = ROOT / "build" / "console"
 """Holds esbuild and unfinished files, which must be neither served nor put into the wheel."""
 
-SCRIPTS = ("js/console.js", "js/shell/theme.js", "js/shell/login.js", "js/shell/login_link.js")
-OPTIONS = (
-    "--bundle",
-    "--minify",
-    "--format=esm",
-    "--sourcemap",
-    "--entry-names=[name]",
-    "--external:*.woff2",
-)
+SCRIPTS = {
+    "esm": ("js/console.js", "js/shell/login.js", "js/shell/login_link.js"),
+    "iife": ("js/shell/first.js", "js/shell/theme.js"),  # These run before the first paint.
+}
+"""The entries, by their format."""
+OPTIONS = ("--bundle", "--minify", "--sourcemap", "--entry-names=[name]", "--external:*.woff2")
 
 ESBUILD_VERSION = "0.28.2"
 ESBUILD_HASHES = {
@@ -81,7 +78,7 @@ def read_fingerprint() -> str | None:
 
 def _list_sources() -> tuple[tuple[str, int, int], ...]:
     """Return each source's path, time of change and size, which tell cheaply that nothing has changed."""
-    paths = [str(SOURCES / "icon.svg")]
+    paths = [str(path) for path in SOURCES.glob("[!.]*.*")]
     for kind in ("js", "css"):
         for directory, _, names in os.walk(SOURCES / kind):
             # An editor's temporary files come and go.
@@ -103,12 +100,10 @@ def _build(fingerprint: str) -> None:
     staging = WORKSPACE / "output"
     shutil.rmtree(staging, ignore_errors=True)
 
-    styles = sorted(path.relative_to(SOURCES) for path in SOURCES.glob("css/[!.]*.css"))
-    options = [*OPTIONS, f"--outdir={staging}", "--log-level=error"]
-    command: list[str | Path] = [_install_esbuild(), *SCRIPTS, *styles, *options]
-    result = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, check=False)
-    if result.returncode:
-        raise InstallError(f"could not bundle the console:\n{result.stderr}", "correct the files named above")
+    styles = sorted(str(path.relative_to(SOURCES)) for path in SOURCES.glob("css/[!.]*.css"))
+    _run_esbuild(*styles, f"--outdir={staging}")
+    for script_format, scripts in SCRIPTS.items():
+        _run_esbuild(*scripts, f"--format={script_format}", f"--outdir={staging}")
 
     # WhiteNoise serves these copies, so a node need not compress the bundle for each visitor.
     for path in [*staging.glob("*.js"), *staging.glob("*.css")]:
@@ -124,6 +119,13 @@ def _build(fingerprint: str) -> None:
             path.unlink()
     for name in names:
         (staging / name).replace(OUTPUT / name)
+
+
+def _run_esbuild(*arguments: str) -> None:
+    command = [str(_install_esbuild()), *arguments, *OPTIONS, "--log-level=error"]
+    result = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise InstallError(f"could not bundle the console:\n{result.stderr}", "correct the files named above")
 
 
 def _install_esbuild() -> Path:

@@ -1,4 +1,4 @@
-"""The login page."""
+"""Log in and out."""
 
 from typing import Any
 
@@ -21,3 +21,11 @@ class LoginView(views.LoginView):
         if request.user.is_authenticated:
             return redirect(self.get_success_url())
         return self.render_to_response({"invalid_link": True})
+
+
+class LogoutView(views.LogoutView):
+    def post(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        response = super().post(request, *args, **kwargs)
+        # Another tab may have loaded a page ahead.
+        response["Clear-Site-Data"] = '"prefetchCache", "prerenderCache"'
+        return response

@@ -1,10 +1,9 @@
 """The console's routes."""
 
-from django.contrib.auth.views import LogoutView
 from django.urls import path
 
-from webui import pages, views
-from webui.login import LoginView
+from webui import icons, pages, views
+from webui.login import LoginView, LogoutView
 
 TOPIC = "topics/<str:tenant>/<str:namespace>/<str:topic>"
 
@@ -14,7 +13,7 @@ urlpatterns = [
     path("login", views.console_csp(LoginView.as_view()), name="login"),
     path("logout", LogoutView.as_view(), name="logout"),
     path("favicon.ico", views.favicon, name="favicon"),
-    path("icons/<slug:name>.svg", views.icon, name="icon"),
+    path("icons/<slug:fingerprint>.css", icons.stylesheet, name="icons"),
     path("namespaces/<str:tenant>/<str:namespace>", views.page_view(pages.NAMESPACE), name="namespace"),
     # The name is in the query, because it can contain slashes.
     path("application", views.page_view(pages.APPLICATION), name="application"),

@@ -8,19 +8,16 @@ from urllib.parse import urlencode
 
 from django.conf import settings
 from django.contrib.auth.decorators import login_required
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
+from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.shortcuts import redirect, render
 from django.templatetags.static import static
 from django.urls import reverse
-from django.views.decorators.cache import cache_control
 from django.views.decorators.csp import csp_override
-from lucide import IconDoesNotExist
-from lucide.templatetags.lucide import lucide
 
+from webui import assets
 from webui.pages import SIDEBAR, TOPIC_TABS, Page
 
 View = Callable[..., HttpResponseBase]
-ICON_MAX_AGE_SECONDS = 7 * 24 * 3600
 
 
 class Viewer(Protocol):
@@ -66,10 +63,15 @@ def page_view(page: Page, *, directory: str = "pages") -> View:
         if refusal := context["refusals"].get(page.needs):
             # Every second part of the hint is a command.
             context |= {"reason": refusal["reason"], "hint_parts": str(refusal["hint"]).split("`")}
-            return render(request, "webui/topic/refused.html", context)
+            template = "webui/topic/refused.html"
+        else:
+            context["config"]["module"] = shown.slug
+            template = f"webui/{directory}/{shown.slug}.html"
 
-        context["module"] = shown.slug
-        return render(request, f"webui/{directory}/{shown.slug}.html", context)
+        response = render(request, template, context)
+        # As a header, the rules need no inline script, which the content security policy forbids.
+        response["Speculation-Rules"] = f'"{static("webui/speculation_rules.json")}"'
+        return response
 
     return view
 
@@ -84,16 +86,6 @@ def home(request: HttpRequest) -> HttpResponse:
 
 def favicon(request: HttpRequest) -> HttpResponse:
     return redirect(static("webui/icon.svg"))
-
-
-@cache_control(public=True, max_age=ICON_MAX_AGE_SECONDS)
-def icon(request: HttpRequest, name: str) -> HttpResponse:
-    """Serve a Lucide icon to scripts. The package ships an archive instead of static files."""
-    try:
-        image = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 24 24">{lucide(name)}</svg>'
-    except IconDoesNotExist as error:
-        raise Http404 from error
-    return HttpResponse(image, content_type="image/svg+xml")
 
 
 def forbidden(request: HttpRequest, exception: Exception) -> HttpResponse:
@@ -177,4 +169,5 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
         "unused": unused_links.items(),
         "tabs": [(tab, reverse(f"webui:topic-{tab.slug}", kwargs=path, query=query)) for tab in tabs],
         "config": config,
+        "fingerprint": assets.fingerprint(),
     }

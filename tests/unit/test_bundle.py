@@ -22,14 +22,15 @@ def script(tmp_path, monkeypatch, settings):
 
     sources = tmp_path / "static/webui"
     (sources / "js").mkdir(parents=True)
-    (sources / "icon.svg").touch()
+    (sources / "css").mkdir()
+    (sources / "css/console.css").touch()
     (sources / "js/console.js").write_text('import "./page.js";')
     (sources / "js/page.js").write_text('alert("first");')
 
     monkeypatch.setattr(bundle, "WORKSPACE", tmp_path / "workspace")
     monkeypatch.setattr(bundle, "SOURCES", sources)
     monkeypatch.setattr(bundle, "OUTPUT", sources / "built")
-    monkeypatch.setattr(bundle, "SCRIPTS", ("js/console.js",))
+    monkeypatch.setattr(bundle, "SCRIPTS", {"esm": ("js/console.js",)})
     settings.STATICFILES_DIRS = [tmp_path / "static"]
     yield sources / "js/page.js"
     assets.fingerprint.cache_clear()

@@ -28,7 +28,7 @@ CONSOLE_APP = "webui"
 ADMIN_APP = "admin"
 """The Django admin site authorizes its own pages."""
 
-PUBLIC_PAGES = frozenset({"login", "logout", "favicon", "icon"})
+PUBLIC_PAGES = frozenset({"login", "logout", "favicon", "icons"})
 PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "home": Permission.AUTHENTICATED,
     "overview": Permission.AUTHENTICATED,

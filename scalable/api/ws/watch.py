@@ -33,6 +33,7 @@ class TopicWatchConsumer(Socket):
 
     _feed: TopicFeed | None = None
     _session_id = ""
+    _reads_gzip = False
 
     def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=settings.SCALABLE_WATCH_QUEUE_FRAMES)
@@ -40,6 +41,7 @@ class TopicWatchConsumer(Socket):
     async def opened(self, hello: Hello) -> None:
         self.welcome()
         self._session_id = hello.session_id
+        self._reads_gzip = hello.reads_gzip
         self._feed = await feeds.join(
             self, name=self.topic, detail=hello.detail == "full", recreate=hello.recreate_topic
         )
@@ -49,7 +51,8 @@ class TopicWatchConsumer(Socket):
             feeds.leave(self, self._feed)
 
     def topic_changed(self, update: TopicUpdate) -> None:
-        self.push(update.text(self._session_id))
+        compressed = update.compressed if self._reads_gzip else None
+        self.push(compressed or update.text(self._session_id))
 
     def topic_deleted(self, incarnation: int) -> None:
         """Send `topic_deleted` and close."""

@@ -10,6 +10,7 @@ failover, the new timeline may lack recent commits. See docs/design/failures.md#
 """
 
 import asyncio
+import gzip
 import logging
 from functools import cached_property
 from typing import Protocol
@@ -33,6 +34,7 @@ from scalable.wire.frames.base import Observed
 logger = logging.getLogger(__name__)
 
 _SESSION_FIELD = '"session_id":""'
+MIN_COMPRESSED_BYTES = 32 * 1024
 
 
 class TopicUpdate:
@@ -46,6 +48,12 @@ class TopicUpdate:
         """Return one watcher's copy of the frame."""
         head, tail = self._parts
         return f'{head}"session_id":{msgspec.json.encode(session_id).decode()}{tail}'
+
+    @cached_property
+    def compressed(self) -> bytes | None:
+        """The frame without a session id as gzip, or None if it is too small to gain from that."""
+        text = self.text("").encode()
+        return gzip.compress(text, compresslevel=1) if len(text) >= MIN_COMPRESSED_BYTES else None
 
     @cached_property
     def _parts(self) -> list[str]:

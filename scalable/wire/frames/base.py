@@ -68,6 +68,8 @@ FOLLOWS_PAUSES = "follows-pauses"
 """A word in `Hello.client`. A pause's preview counts what a client without it may have prefetched."""
 NEW_SESSION = "new-session"
 """A word in `Hello.client`. The consumer names a subscription by its id, but has not joined it yet."""
+READS_GZIP = "reads-gzip"
+"""A word in `Hello.client`. The watcher of a topic accepts a compressed frame, without its `session_id`."""
 
 
 class Observed(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -136,6 +138,10 @@ class Hello(Frame, frozen=True, tag="hello"):
     def is_new_session(self) -> bool:
         """Whether the consumer counts against the limit on sessions although it has a `subscription_id`."""
         return NEW_SESSION in self.client
+
+    @property
+    def reads_gzip(self) -> bool:
+        return READS_GZIP in self.client
 
 
 class Close(Frame, frozen=True, tag="close", omit_defaults=True):

@@ -92,9 +92,9 @@ async def test_answer_of_a_gateway_is_an_ended_login(
         "forbidden": "return 403;",
     }
     rules = "".join(f"if ($gate = {name}) {{ {answer} }}" for name, answer in answers.items())
-    # A redirected icon would violate the content security policy, which fails any test.
-    selection = "set $gate $cookie_gate; if ($uri ~ ^/icons/) { set $gate open; }"
-    url = start_gateway(console, processes, tmp_path, f"default_type text/html; {selection} {rules}")
+    url = start_gateway(
+        console, processes, tmp_path, f"default_type text/html; set $gate $cookie_gate; {rules}"
+    )
     page, dialog = console.page, console.page.get_by_role("dialog")
     notice = page.locator(".ended-login")
     console.call("PUT", "scalable/public/default/orders")

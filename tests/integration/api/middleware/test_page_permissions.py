@@ -14,6 +14,7 @@ from scalable.domain.access import Scope
 from scalable.models.attached import AttachedCluster
 from scalable.services.access import grants
 from tests.support.rest.client import NAMESPACE, Rest
+from webui import bundle
 from webui.urls import urlpatterns as pages
 
 PATHS = {
@@ -124,3 +125,15 @@ def test_static_files_are_cached_only_under_their_own_fingerprint(admin_client: 
     assert current.getvalue() == other_version.getvalue()
     missing = admin_client.get(f"{script}x")
     assert (missing.status_code, missing["Cache-Control"]) == (404, "no-store")
+
+
+def test_one_stylesheet_has_the_icons_of_the_scripts(admin_client: Client) -> None:
+    (link,) = re.findall(r'href="(/icons/[^"]+)"', admin_client.get("/topics").text)
+    response = admin_client.get(link)
+    sources = "".join(path.read_text() for path in bundle.SOURCES.glob("js/**/*.js"))
+
+    used = set(re.findall(r'\bicon(?:: |\()"([^"]+)"', sources))
+    assert "send" in used
+    assert used <= set(re.findall(r'data-icon="([^"]+)"', response.text))
+    assert "immutable" in response["Cache-Control"]
+    assert admin_client.get("/icons/0123456789ab.css")["Cache-Control"] == "no-store"

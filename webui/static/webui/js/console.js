@@ -5,12 +5,16 @@ import * as kit from "./kit/index.js";
 /** For the browser's developer tools, and for tests. */
 export { kit };
 
-const { module } = kit.byId("bundle").dataset;
+function start() {
+  const { module, topic } = kit.config;
 
-import("./shell/main.js");
-if (kit.config.topic) {
+  import("./shell/main.js");
+  if (!topic) return import(`./pages/${module}.js`);
+
   import("./topic/header.js");
-  if (module) import(`./topic/${module}.js`);
-} else {
-  import(`./pages/${module}.js`);
+  return module && import(`./topic/${module}.js`);
 }
+
+// A browser may render a page that the user never sees, and reading messages is audited.
+if (/** @type {any} */ (document).prerendering) document.addEventListener("prerenderingchange", start);
+else start();

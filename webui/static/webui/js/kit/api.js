@@ -1,5 +1,6 @@
 /** The REST client. See `webui/api.d.ts` for its types. */
 
+import { addMainData, afterMainData, takeEarlyResponse } from "./early.js";
 import { config } from "./session.js";
 import { beginRequest } from "./snapshots.js";
 import { encodeName, rootUrl } from "./url.js";
@@ -88,13 +89,44 @@ export async function sendAlone(request) {
  * @param {Api.Request} request
  */
 export function exchange(request) {
-  const result = sessionChange.then(() => transmit(request));
+  const isPlainRead = (request.method ?? "GET") === "GET" && !request.headers;
+  const result = isPlainRead ? read(request) : sessionChange.then(() => transmit(request));
   inFlight.add(result);
   return result.finally(() => inFlight.delete(result));
 }
 
-/** @param {Api.Request} request */
-async function transmit(request) {
+/** @typedef {{reply?: Promise<{response: Response, text: string}>}} Slot Holds a reply that callers share. */
+
+/** The reads that have not been sent yet, by URL. @type {Map<string, Slot>} */
+const waitingReads = new Map();
+
+/** @param {Response} response */
+const readReply = async (response) => ({ response, text: await response.text() });
+
+/**
+ * Let the page's main data go first. Equal reads share a request, unless it is already under way, because
+ * its response could then be older than a change that the caller has made.
+ * @param {Api.Request} request
+ */
+async function read(request) {
+  const address = url(request.path, request.query, request.base);
+
+  const early = takeEarlyResponse(address);
+  if (early) {
+    const result = transmit(request, { reply: early.then(readReply) });
+    addMainData(result);
+    return result;
+  }
+
+  const slot = waitingReads.get(address) ?? {};
+  waitingReads.set(address, slot);
+  await Promise.all([sessionChange, afterMainData()]);
+  waitingReads.delete(address);
+  return transmit(request, slot);
+}
+
+/** @param {Api.Request} request @param {Slot} slot */
+async function transmit(request, slot = {}) {
   const { method = "GET", base, path, query, body, bodyText = JSON.stringify(body), timeoutMs } = request;
   if (path.split("/").some((part) => /^\.{0,2}$/.test(part))) {
     // The browser would resolve these and send the request to a different resource.
@@ -104,19 +136,19 @@ async function transmit(request) {
   const { headers, finish } = beginRequest(request);
   let response, text, content;
   try {
-    response = await fetch(url(path, query, base), {
-      method,
-      headers: {
-        Accept: "application/json",
-        "Content-Type": "application/json",
-        "X-CSRFToken": csrfToken(),
-        ...headers,
-      },
-      body: bodyText,
-      redirect: "manual", // The API never redirects.
-      signal: AbortSignal.timeout(timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS)),
-    });
-    text = await response.text();
+    slot.reply ??= fetch(url(path, query, base), {
+        method,
+        headers: {
+          Accept: "application/json",
+          "Content-Type": "application/json",
+          ...(method !== "GET" && { "X-CSRFToken": csrfToken() }),
+          ...headers,
+        },
+        body: bodyText,
+        redirect: "manual", // The API never redirects.
+        signal: AbortSignal.timeout(timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS)),
+      }).then(readReply);
+    ({ response, text } = await slot.reply);
     content = text && response.headers.get("Content-Type")?.includes("json") ? JSON.parse(text) : null;
   } catch {
     const hint =

@@ -15,6 +15,7 @@ const TICK_SPACING_PX = 80;
 const DURATION_STEPS_MS = [1, 2, 5, 10, 15, 30].map((seconds) => seconds * 1000).concat(TICK_STEPS_MS);
 const MAX_VALUE_TICKS = 5;
 const ANNOTATION_MARGIN_PX = 6;
+const probes = new Map();
 let library;
 
 /**
@@ -22,9 +23,14 @@ let library;
  * Resolve it again on the document's "themechange" event.
  */
 export function color(token, opacity = 1) {
-  const probe = document.body.appendChild(h("span", { hidden: true, style: { color: `var(--${token})` } }));
-  const [red, green, blue] = getComputedStyle(probe).color.match(/[\d.]+/g) ?? [];
-  probe.remove();
+  // Adding an element makes the browser compute the page's styles again, so each token keeps its probe.
+  if (!probes.has(token))
+    probes.set(
+      token,
+      document.body.appendChild(h("span", { hidden: true, style: { color: `var(--${token})` } })),
+    );
+
+  const [red, green, blue] = getComputedStyle(probes.get(token)).color.match(/[\d.]+/g) ?? [];
   return `rgba(${red}, ${green}, ${blue}, ${opacity})`;
 }
 
@@ -96,7 +102,9 @@ export function timeChart(element, { label, formatValue = format.compact, height
   });
 
   async function draw() {
+    if (!latest) return;
     const Chart = await loadLibrary();
+    if (!chart) await takeTurn();
     if (!latest) return;
     const { series, range } = latest;
     const summaries = series.flatMap((line) => {
@@ -106,13 +114,17 @@ export function timeChart(element, { label, formatValue = format.compact, height
     empty.hidden = summaries.length > 0;
     canvas.ariaLabel = [label, ...summaries].join(". ");
     const options = chartOptions({ series, range, formatValue, legend });
-    chart ??= new Chart(canvas, { type: "line", options, plugins: [annotationPlugin] });
-    chart.options = options;
-    chart.data.datasets = series.map((line, index) => {
+    const datasets = series.map((line, index) => {
       // Reusing a dataset keeps it hidden if the user has turned it off in the legend.
-      const existing = chart.data.datasets.find((dataset) => dataset.label === line.label);
+      const existing = chart?.data.datasets.find((dataset) => dataset.label === line.label);
       return Object.assign(existing ?? {}, toDataset(line, index));
     });
+    if (!chart) {
+      chart = new Chart(canvas, { type: "line", data: { datasets }, options, plugins: [annotationPlugin] });
+      return;
+    }
+    chart.options = options;
+    chart.data.datasets = datasets;
     chart.update();
   }
 
@@ -262,6 +274,16 @@ function durationStep(series) {
   const maxMs = Math.max(0, ...series.flatMap((line) => line.points.map(([, value]) => value ?? 0)));
   const minStepMs = maxMs / (MAX_VALUE_TICKS - 1);
   return DURATION_STEPS_MS.find((step) => step >= minStepMs) ?? Math.ceil(minStepMs / DAY_MS) * DAY_MS;
+}
+
+/** @type {Promise<unknown>} */
+let nextTurn = Promise.resolve();
+
+/** Creating a chart is slow. With one in each frame, the first need not wait for all the others. */
+function takeTurn() {
+  const turn = nextTurn;
+  nextTurn = turn.then(() => new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve))));
+  return turn;
 }
 
 function loadLibrary() {

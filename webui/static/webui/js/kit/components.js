@@ -6,7 +6,6 @@ import { byId, h, uniqueId, verbatim } from "./dom.js";
 import * as format from "./format.js";
 import { highlight } from "./highlight.js";
 import { config, deniedReason, isImpossible, needsAllowance, refusedReason } from "./session.js";
-import { rootUrl } from "./url.js";
 
 const TOAST_DURATION_MS = 6000;
 const MAX_TOASTS = 4;
@@ -18,8 +17,8 @@ const TONE_ICONS = {
   danger: "circle-alert",
 };
 
-export const icon = (name) =>
-  h("span", { class: "icon", style: { "mask-image": `url("${rootUrl(`icons/${name}.svg`)}")` } });
+/** The name must be a whole string in some module, where `webui/icons.py` finds it. */
+export const icon = (name) => h("span", { class: "icon", "data-icon": name });
 export const badge = (iconName, tone = "") => h("span", { class: `badge ${tone}` }, icon(iconName));
 export const pill = (text, tone = "") => h("span", { class: `pill ${tone}` }, text);
 

@@ -18,6 +18,7 @@
  * @property {string[]} profiles The autoscaling profiles.
  * @property {string[]} superuserRoles The roles that are superusers. Only a superuser gets them.
  * @property {string} csrfCookie The name of Django's CSRF cookie.
+ * @property {?string} module The name of the page's module, or null if the page is refused.
  * @property {string} chartLibrary The URL of Chart.js.
  */
 

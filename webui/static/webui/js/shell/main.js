@@ -3,6 +3,7 @@
 import { byId, config, followHistory, h, live, render } from "../kit/index.js";
 import { watchLogin } from "./ended_login.js";
 import { watchHealth, watchProblemCount } from "./health.js";
+import { loadAhead } from "./load_ahead.js";
 import { showIfMissing } from "./missing_namespace.js";
 import { openNamespacePage } from "./namespace_page.js";
 import { openChangePassword } from "./password.js";
@@ -29,6 +30,7 @@ function showLiveStatus() {
 
 followHistory();
 rememberPlaces();
+loadAhead();
 mountTimeRange();
 
 // On a phone, the tabs scroll sideways.

@@ -12,7 +12,9 @@
  * @property {Api.TopicDetail} detail
  */
 
-import { api, encodeName, rootUrl } from "../kit/index.js";
+import { afterMainData, takeEarlyWatch } from "../kit/early.js";
+import { api } from "../kit/index.js";
+import { openWatchSocket, parseFrame } from "./watch_socket.js";
 
 const MIN_BACKOFF_MS = 250;
 const MAX_BACKOFF_MS = 8000;
@@ -71,23 +73,35 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
   let hasOpened = false;
   let blockedAttempts = 0;
 
-  function connect() {
+  /** @param {import("../kit/early.js").EarlyWatch} [early] */
+  function connect(early) {
     hasOpened = false;
-    socket = new WebSocket(rootUrl(`ws/v2/scalable/lookup/${encodeName(name)}`).replace(/^http/, "ws"), [
-      "scalable.v1",
-    ]);
+    socket = early?.socket ?? openWatchSocket(name);
     socket.onopen = () => {
       hasOpened = true;
       blockedAttempts = 0;
-      socket.send(JSON.stringify({ type: "hello", protocol: 3, client: "console", detail: "full" }));
     };
-    socket.onmessage = ({ data }) => receive(JSON.parse(data));
-    socket.onclose = ({ code }) => (FINAL_CLOSE_CODES.has(code) ? end(lastError) : reconnect());
+
+    // Parsing a frame takes a while, and what follows must not overtake it.
+    const current = socket;
+    let handled = Promise.resolve();
+    function handleInOrder(parsed, handle) {
+      handled = handled
+        .then(() => parsed)
+        .then((value) => current.onclose && handle(value))
+        .catch(reportError);
+    }
+    socket.onmessage = ({ data }) => handleInOrder(parseFrame(data), receive);
+    socket.onclose = (event) =>
+      handleInOrder(event.code, (code) => (FINAL_CLOSE_CODES.has(code) ? end(lastError) : void reconnect()));
     timer = setTimeout(reconnect, SNAPSHOT_TIMEOUT_MS);
+
+    for (const event of early?.events ?? []) socket[`on${event.type}`]?.(event);
   }
 
   function disconnect() {
     clearTimeout(timer);
+    if (!socket) return;
     socket.onopen = socket.onmessage = socket.onclose = null;
     socket.close();
   }
@@ -141,6 +155,8 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
   }
 
   onStatus("connecting");
-  connect();
+  const early = takeEarlyWatch();
+  if (early) connect(early);
+  else afterMainData().then(() => stopped || connect());
   return stop;
 }
