@@ -13,7 +13,7 @@ import django
 import httpx
 import yaml
 from django.conf import settings
-from django.db import connection
+from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from launch.ports import HOST, free_port
@@ -23,14 +23,14 @@ from scalable.domain.names import TopicName
 from scalable.domain.retention import MAX_PAUSE_INTERVALS, pause_seconds
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.stats_schedule import MAX_MEASUREMENT_INTERVAL_MS
-from scalable.models import Evaluation, Topic, TopicStats
+from scalable.models import Evaluation, Subscription, Topic, TopicStats
 from scalable.services.access.tenants import create_tenant
 from scalable.services.autoscale.evaluate import MAX_IDLE_MS
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import create_topic
 from scalable.services.topics.namespaces import create_namespace
 from tools.bench.fleet import Fleet, paced
-from tools.bench.harness import Bench, execute
+from tools.bench.harness import Bench, execute, select
 from tools.bench.results import ROOT
 from tools.bench.traffic import SUBSCRIPTION
 from tools.sandbox import LiveNode
@@ -54,6 +54,16 @@ _AGING = (
             next_sweep_at = now() + random() * %(sweep_seconds)s * interval '1 s'
         WHERE id IN ({_IDLE})""",
 )
+_COPY_FACTOR = 1_000_000
+"""The nth copy of a row gets the key `key * _COPY_FACTOR + n`, which no sequence reaches."""
+_BIGINT = 20
+_KEY_COLUMNS = ("id", "topic_id", "subscription_id", "incarnation", "log_id", "cursor_id")
+_COPY = """
+INSERT INTO {table} OVERRIDING SYSTEM VALUE
+SELECT copy.* FROM {table} AS original, generate_series(1, %(count)s) AS n,
+    jsonb_populate_record(original, jsonb_build_object({changes})) AS copy
+WHERE original.{owner} = %(owner)s
+"""
 
 
 def wait_until(condition: Callable[[], object], what: str, *, timeout_seconds: float = 900) -> None:
@@ -90,6 +100,44 @@ def _add_topic(path: str) -> None:
     name = TopicName(*path.split("/"))
     create_topic(name=name, actor="admin")
     create_subscription(name=name, subscription=SUBSCRIPTION, kind=SubscriptionType.STREAM)
+
+
+def copy_idle_topics(count: int) -> None:
+    """Add idle topics with one subscription each, in seconds, by copying the rows of one that is measured."""
+    create_namespaces()
+    _add_topic(f"{NAMESPACES[0]}/idle-0")
+    wait_until_caught_up()
+
+    topic_id = Topic.objects.get(name="idle-0").pk
+    subscription_id = Subscription.objects.get(topic_id=topic_id).pk
+    log_id = select(f"log_id FROM segment_log WHERE incarnation = {topic_id}")
+    cursor_id = select(f"cursor_id FROM segment_cursor WHERE log_id = {log_id}")
+    owners = {
+        "topic_id": topic_id,
+        "subscription_id": subscription_id,
+        "log_id": log_id,
+        "cursor_id": cursor_id,
+    }
+
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET LOCAL session_replication_role = replica")  # Triggers would add rows twice.
+        for table in connection.introspection.table_names():
+            columns = connection.introspection.get_table_description(cursor, table)
+            numbers = [column.name for column in columns if column.type_code == _BIGINT]
+            keys = [name for name in numbers if name in _KEY_COLUMNS]
+            changes = [f"'{key}', original.{key} * {_COPY_FACTOR} + n" for key in keys]
+            owner = next((name for name in owners if name in keys), None)
+
+            if table == "scalable_topic":
+                changes += [
+                    "'name', 'idle-' || n",
+                    f"'namespace_id', original.namespace_id + n %% {len(NAMESPACES)}",
+                ]
+                owner = "id"
+            if owner:
+                statement = _COPY.format(table=table, changes=", ".join(changes), owner=owner)
+                cursor.execute(statement, {"count": count - 1, "owner": owners.get(owner, topic_id)})
+    age_idle_topics()
 
 
 def wait_until_caught_up() -> None:

@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from launch.processes.process import LaunchError
 from tools.bench.harness import Bench
 from tools.bench.runner import open_bench
 from tools.sandbox import LiveNode
+from webui import vendor
 
 T = TypeVar("T")
 
@@ -27,10 +28,25 @@ COMMIT = "995a45cc7"
 ROOT = Path(__file__).resolve().parents[2]
 
 
+class Installation:
+    """A node with its periodic tasks and its database, which another process has started."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    def start(self, function: Callable[[Bench, LiveNode], object]) -> None:
+        """Call a function in that process. It must be picklable."""
+        self._connection.send(function)
+
+    def finish(self) -> Any:
+        """Wait for the function's result."""
+        return self._connection.recv()
+
+
 class Versions:
-    def __init__(self, bench: Bench, release: Connection) -> None:
+    def __init__(self, bench: Bench, release: Installation) -> None:
         self._bench = bench
-        self._release = release
+        self.release = release
         self.node = _start_node(bench)
 
     def interleave(
@@ -39,8 +55,8 @@ class Versions:
         """Return the rounds of the release and those of this code. `measure` must be picklable."""
 
         def measure_release() -> T:
-            self._release.send(measure)
-            return cast(T, self._release.recv())
+            self.release.start(measure)
+            return cast(T, self.release.finish())
 
         return self._bench.interleave(
             label, measure_release, lambda: measure(self._bench, self.node), warm_up_rounds=warm_up_rounds
@@ -51,19 +67,33 @@ class Versions:
 def start_versions(bench: Bench) -> Iterator[Versions]:
     directory = bench.directory / COMMIT
     check_out(COMMIT, directory)
+    install_libraries(directory)
 
+    with start_installation(bench, directory) as release:
+        yield Versions(bench, release)
+
+
+@contextmanager
+def start_installation(bench: Bench, directory: Path) -> Iterator[Installation]:
+    """Start another installation, with the code in `directory`."""
     environment = {name: value for name, value in os.environ.items() if name not in bench.environment}
     environment["PYTHONPATH"] = str(directory)
 
-    scenario_end, release_end = multiprocessing.Pipe()
-    argv = [sys.executable, "-m", __name__, str(release_end.fileno())]
+    scenario_end, other_end = multiprocessing.Pipe()
+    argv = [sys.executable, "-m", __name__, str(other_end.fileno())]
     with (
-        subprocess.Popen(argv, cwd=directory, env=environment, pass_fds=[release_end.fileno()]),
+        subprocess.Popen(argv, cwd=directory, env=environment, pass_fds=[other_end.fileno()]),
         scenario_end,
     ):
-        release_end.close()
+        other_end.close()
         scenario_end.send(bench.quick)
-        yield Versions(bench, scenario_end)
+        yield Installation(scenario_end)
+
+
+def install_libraries(directory: Path) -> None:
+    """Give a release the console's third-party files. It downloads only those that differ from ours."""
+    shutil.copytree(vendor.DIRECTORY, directory / vendor.DIRECTORY.relative_to(ROOT))
+    subprocess.run([sys.executable, "-m", "webui.vendor"], cwd=directory, check=True)
 
 
 def check_out(commit: str, directory: Path) -> None:

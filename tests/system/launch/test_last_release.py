@@ -5,8 +5,6 @@ East also has dead letters, and manages the topics of an attached Pulsar cluster
 """
 
 import json
-import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -39,9 +37,8 @@ from tests.support.upgrades import (
     with_code,
 )
 from tests.support.waiting import wait_until
-from tools.bench.last_release import COMMIT
+from tools.bench.last_release import COMMIT, install_libraries
 from tools.sandbox import ProcessFactory, token
-from webui import vendor
 
 pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.timeout(1_500)]
 
@@ -177,10 +174,7 @@ class Installation:
 def release(tmp_path: Path) -> Path:
     """The code of the last release."""
     directory = check_out_or_skip(COMMIT, tmp_path / "release")
-
-    # The console's third-party files are not committed. The release downloads only those that differ.
-    shutil.copytree(vendor.DIRECTORY, directory / vendor.DIRECTORY.relative_to(ROOT))
-    subprocess.run([sys.executable, "-m", "webui.vendor"], cwd=directory, check=True)
+    install_libraries(directory)
     return directory
 
 
