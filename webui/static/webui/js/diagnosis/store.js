@@ -4,6 +4,8 @@ import { api, config, format, poll, rootUrl } from "../kit/index.js";
 
 export const MAX_PROBLEMS = 1000;
 const TIMEOUT_MS = 6000;
+/** The server diagnoses the topics this often. */
+const SHARED_INTERVAL_MS = 10_000;
 export const DATABASE_OUTAGE =
   "This node cannot write to the database, so it cannot serve clients or check other components. Check the server at DATABASE_URL.";
 
@@ -20,7 +22,12 @@ export function watchDiagnosis(listener) {
   if (latest !== undefined) listener(latest);
   listeners.push(listener);
   if (listeners.length === 1)
-    poll({ load: () => load({ kind: "service" }), show: publish, onError: () => publish(null) });
+    poll({
+      load: () => load({ kind: "service" }),
+      show: publish,
+      onError: () => publish(null),
+      intervalMs: SHARED_INTERVAL_MS,
+    });
 }
 
 function publish(diagnosis) {

@@ -137,17 +137,17 @@ async function transmit(request, slot = {}) {
   let response, text, content;
   try {
     slot.reply ??= fetch(url(path, query, base), {
-        method,
-        headers: {
-          Accept: "application/json",
-          "Content-Type": "application/json",
-          ...(method !== "GET" && { "X-CSRFToken": csrfToken() }),
-          ...headers,
-        },
-        body: bodyText,
-        redirect: "manual", // The API never redirects.
-        signal: AbortSignal.timeout(timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS)),
-      }).then(readReply);
+      method,
+      headers: {
+        Accept: "application/json",
+        "Content-Type": "application/json",
+        ...(method !== "GET" && { "X-CSRFToken": csrfToken() }),
+        ...headers,
+      },
+      body: bodyText,
+      redirect: "manual", // The API never redirects.
+      signal: AbortSignal.timeout(timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS)),
+    }).then(readReply);
     ({ response, text } = await slot.reply);
     content = text && response.headers.get("Content-Type")?.includes("json") ? JSON.parse(text) : null;
   } catch {
