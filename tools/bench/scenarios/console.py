@@ -43,28 +43,27 @@ def run(bench: Bench) -> Iterator[Comparison]:
     fill_small = partial(fill, 30, ACTIVE_SEGMENTS)
     fill_large = partial(fill, *bench.size((10_000, 5_000), quick=(200, 100)))
 
-    with (
-        start_versions(bench) as versions,
-        start_installation(bench, ROOT) as large,
-        open_browser() as browser,
-    ):
+    with start_installation(bench, ROOT) as large, start_versions(bench) as versions:
         bench.begin("creating topics")
-        for other, fill_other in ((versions.release, fill_small), (large, fill_large)):
-            other.start(fill_other)
+        large.start(fill_large)
+        versions.release.start(fill_small)
         url, pid = fill_small(bench, versions.node)
         (old_url, old_pid), (large_url, _) = versions.release.finish(), large.finish()
 
-        old, new, big = (Visitor(browser, address) for address in (old_url, url, large_url))
-        before, now, admin, grown = bench.interleave(
-            "visits",
-            lambda: old.visit_twice(PAGES) | old.click_through(),
-            lambda: new.visit_twice(PAGES) | new.click_through(),
-            lambda: new.visit_twice([DJANGO_ADMIN]),
-            lambda: big.visit_twice(PAGES),
-            warm_up_rounds=0,  # Each visitor has warmed up its node.
-        )
-        yield from compare_visits(before, now, admin, grown)
-        yield compare_open_pages(bench, {old: old_pid, new: pid})
+        # Django refuses queries while Playwright's event loop runs, so the browser comes last.
+        with open_browser() as browser:
+            bench.begin("warming up")
+            old, new, big = (Visitor(browser, address) for address in (old_url, url, large_url))
+            before, now, admin, grown = bench.interleave(
+                "visits",
+                lambda: old.visit_twice(PAGES) | old.click_through(),
+                lambda: new.visit_twice(PAGES) | new.click_through(),
+                lambda: new.visit_twice([DJANGO_ADMIN]),
+                lambda: big.visit_twice(PAGES),
+                warm_up_rounds=0,
+            )
+            yield from compare_visits(before, now, admin, grown)
+            yield compare_open_pages(bench, {old: old_pid, new: pid})
 
 
 def fill(topics: int, segments: int, bench: Bench, node: LiveNode) -> tuple[str, int]:
