@@ -105,9 +105,11 @@ async def test_page_that_was_loaded_ahead_has_no_data_and_ends_with_the_login(
 
 async def test_large_layout_arrives_compressed(console: Console) -> None:
     frames = []
-    console.page.on(
-        "websocket", lambda socket: socket.on("framereceived", lambda frame: frames.append(frame))
-    )
+
+    def record(frame: str | bytes) -> None:
+        frames.append(frame)
+
+    console.page.on("websocket", lambda socket: socket.on("framereceived", record))
     await run_sync(lambda: make_old_topic(TOPIC, segments=300))
 
     await console.open_topic(TOPIC, "?view=table")
