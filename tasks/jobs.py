@@ -30,6 +30,7 @@ from scalable.services.in_place_migration import runner as in_place_migrations
 from scalable.services.messages import appends
 from scalable.services.migration import runner as migrations
 from scalable.services.operations import executor
+from scalable.services.queue_jobs import listing as queue_jobs
 from scalable.services.replication import rules, subscriptions
 from scalable.services.reports import usage_history
 from scalable.services.stats import collector
@@ -192,9 +193,10 @@ def trim_topic_changes() -> None:
 @skip_if_running
 @periodic
 def expire_producers() -> None:
-    """Delete the deduplication state of idle producers, and forget the roles that no longer write."""
+    """Delete the state of idle producers, the roles that no longer write, and the errors of finished jobs."""
     appends.expire_producers()
     dependents.expire_writers()
+    queue_jobs.expire_failures()
 
 
 @shared_task

@@ -222,6 +222,7 @@ CREATE TABLE segment_pending (
     deliveries   integer NOT NULL,      -- How often a queue has delivered the range.
     -- The session and the name of the consumer that has claimed the range, or NULL. A claim has expired once due_at
     -- has passed. While a transaction has reserved the range, `session` is the transaction's id.
+    -- Otherwise it ends with the time of the claim. See segment_stamp_session.
     session      text,
     consumer     text,
     reported     boolean NOT NULL DEFAULT true,  -- Whether the consumer has reported the outcome of the latest claim.
@@ -241,6 +242,9 @@ CREATE TABLE segment_pending (
 CREATE INDEX segment_pending_due_at ON segment_pending (cursor_id, due_at, first_offset) WHERE due_at IS NOT NULL;
 -- A queue finds its claims, without visiting the jobs that wait.
 CREATE INDEX segment_pending_claimed ON segment_pending ((cursor_id + 0), (first_offset + 0)) WHERE session IS NOT NULL;
+-- An operator finds the retries among the scheduled jobs, and the other way round.
+CREATE INDEX segment_pending_waiting ON segment_pending ((cursor_id + 0), least(deliveries, 1), due_at, first_offset)
+    WHERE session IS NULL AND key_id IS NULL;
 -- A stream subscription finds the set-aside messages of one key, in all segments.
 CREATE INDEX segment_pending_key ON segment_pending (key_id, (cursor_id + 0), first_offset) WHERE key_id IS NOT NULL;
 
@@ -261,6 +265,18 @@ CREATE TABLE segment_revoked_claim (
     offsets            int8multirange NOT NULL,
     CONSTRAINT segment_revoked_claim_pkey PRIMARY KEY (cursor_id, session)
 );
+
+-- What consumers have reported when they released a queue's job. See segment_record_failures.
+CREATE TABLE segment_failure (
+    cursor_id          bigint NOT NULL REFERENCES segment_cursor ON DELETE CASCADE,
+    cursor_incarnation bigint NOT NULL,  -- The row is void once the cursor has another incarnation.
+    job_offset         bigint NOT NULL,
+    error              text,
+    busy_until         timestamptz NOT NULL,  -- Until then, a handler may still have the job.
+    check_at           timestamptz NOT NULL,  -- When a sweep deletes the row, if the job has finished.
+    CONSTRAINT segment_failure_pkey PRIMARY KEY (cursor_id, cursor_incarnation, job_offset)
+);
+CREATE INDEX segment_failure_check_at ON segment_failure (check_at);
 
 -- No PendingKey of the subscription is due before due_at_ms, so searches by due time start there.
 -- A subscription has at most one live row. Without a row, its floor is 0.

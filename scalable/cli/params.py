@@ -303,6 +303,7 @@ until_option = click.option(
     "--until", type=TIMESTAMP, help="The time at which the window ends. The default is now."
 )
 limit_option = click.option("--limit", type=click.IntRange(1), help="Maximum number of results.")
+subscription_option = click.option("-s", "--subscription", required=True, help="Subscription name.")
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 

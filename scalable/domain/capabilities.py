@@ -43,6 +43,7 @@ class Capability(StrEnum):
     DISCONNECT = "disconnect"
     REDRIVE = "redrive"
     BLOCKED_KEYS = "blockedKeys"
+    QUEUE_JOBS = "queueJobs"
     HOT_KEYS = "hotKeys"
     TRACE = "trace"
     CLASSIC_TOPICS = "classicTopics"
@@ -163,6 +164,7 @@ _RULES = {
         "Pulsar has no such command. Consume the dead-letter topic, and send its messages again.",
     ),
     Capability.BLOCKED_KEYS: _Rule("list or release blocked keys", "Pulsar does not report them."),
+    Capability.QUEUE_JOBS: _Rule("list or change single jobs", "Pulsar does not report them."),
     Capability.HOT_KEYS: _Rule(
         "measure the load of keys",
         "Pulsar measures only whole segments. Run `pulsar-admin scalable-topics stats {topic}`.",

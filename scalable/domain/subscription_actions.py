@@ -20,6 +20,7 @@ SubscriptionAction = Literal[
     "configure",
     "disconnect",
     "retryKeys",
+    "changeJobs",
     "delete",
 ]
 
@@ -34,6 +35,7 @@ CAPABILITIES: Mapping[SubscriptionAction, Capability | None] = {
     "configure": None,
     "disconnect": Capability.DISCONNECT,
     "retryKeys": Capability.BLOCKED_KEYS,
+    "changeJobs": Capability.QUEUE_JOBS,
     "delete": Capability.DELETE_SUBSCRIPTION,
 }
 """Every action, with what it needs of the subscription's topic."""
@@ -73,7 +75,9 @@ def list_obstacles(
         obstacles |= dict.fromkeys(_MOVES, "The application sets the position of a checkpoint group.")
     if kind is not SubscriptionType.STREAM:
         obstacles["retryKeys"] = "Only a stream has blocked keys."
+    if kind is not SubscriptionType.QUEUE:
+        obstacles["changeJobs"] = "Only a queue has jobs."
     if reader := find_own_reader(tenant, subscription, job_engine):
         reason = f"{reader.problem[0].upper()}{reader.problem[1:]}. {reader.remedy}"
-        obstacles |= {"pause": reason, "limitRate": reason}
+        obstacles |= {"pause": reason, "limitRate": reason, "changeJobs": reason}
     return obstacles

@@ -37,6 +37,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/pending.sql",
     _PACKAGE / "storage/postgres/sql/commit_order.sql",
     _PACKAGE / "storage/postgres/sql/queue.sql",
+    _PACKAGE / "storage/postgres/sql/queue_jobs.sql",
     _PACKAGE / "storage/postgres/sql/clock.sql",
     _PACKAGE / "storage/postgres/sql/trim.sql",
     _PACKAGE / "storage/postgres/sql/trim_preview.sql",

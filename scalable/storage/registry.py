@@ -8,6 +8,7 @@ from scalable.storage.postgres.log import SegmentLog
 from scalable.storage.postgres.pending import PendingStore
 from scalable.storage.postgres.poll import PolledVersions
 from scalable.storage.postgres.queue import QueueDispatch
+from scalable.storage.postgres.queue_jobs import QueueJobStore
 from scalable.storage.postgres.replication import ProgressStore
 from scalable.storage.postgres.stats import StorageStats
 from scalable.storage.postgres.transactions import ReservationStore, TransactionCatalog, TransactionStore
@@ -22,6 +23,7 @@ class SegmentStorage(
     CursorStore,
     PendingStore,
     QueueDispatch,
+    QueueJobStore,
     StorageStats,
     TransactionStore,
     ReservationStore,

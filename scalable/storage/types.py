@@ -631,6 +631,9 @@ class ClaimUpdate(NamedTuple):
     keeps_claims: bool
     is_reported: bool
     delivery_decrement: int = 0
+    error: str | None = None
+    may_run: bool | None = False
+    """Whether a handler may still have the released messages during the delay, or None if that is unknown."""
 
     @classmethod
     def renewal(

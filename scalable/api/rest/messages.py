@@ -153,8 +153,8 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
         raise InvalidParameter(parameter="pulsarId", value=str(pulsar_id), problem="it requires segmentId")
 
     key = None if query.key is UNSET else query.key
-    fields = _parse_conditions("field", query.field)
-    properties = _parse_conditions("property", query.property)
+    fields = parse_conditions("field", query.field)
+    properties = parse_conditions("property", query.property)
     search = Search(query.text, fields, properties, query.reason)
 
     throttle = Throttle.for_delivery(topic)
@@ -186,7 +186,7 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
     }
 
 
-def _parse_conditions(parameter: str, texts: Sequence[str]) -> list[Condition]:
+def parse_conditions(parameter: str, texts: Sequence[str]) -> list[Condition]:
     if len(texts) > MAX_CONDITIONS:
         problem = f"it can be repeated at most {MAX_CONDITIONS} times"
         raise InvalidParameter(parameter=parameter, value=len(texts), problem=problem)

@@ -824,7 +824,7 @@ def peek(topic: TopicName, subscription: str, query: PeekQuery) -> rest.PeekResu
 
 def serialize_peek_result(result: PeekResult) -> rest.PeekResult:
     body: rest.PeekResult = {
-        "messages": [_serialize_peeked(message) for message in result.messages],
+        "messages": [serialize_peeked(message) for message in result.messages],
         "complete": result.complete,
     }
     if result.since_ms is not None:
@@ -832,7 +832,7 @@ def serialize_peek_result(result: PeekResult) -> rest.PeekResult:
     return body
 
 
-def _serialize_peeked(message: PeekedMessage) -> rest.PeekedMessage:
+def serialize_peeked(message: PeekedMessage) -> rest.PeekedMessage:
     record = message.record
     return {
         "segmentId": message.segment_id,

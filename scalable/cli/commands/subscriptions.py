@@ -15,6 +15,7 @@ from scalable.cli.changes import (
     setting_change,
     warn_and_confirm,
 )
+from scalable.cli.commands import queue_jobs
 from scalable.cli.commands.messages import edit_options, read_edited
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.output import format_hashes, format_timestamp
@@ -27,6 +28,7 @@ from scalable.cli.params import (
     TOPIC,
     preview_option,
     read_text,
+    subscription_option,
     topic_argument,
     yes_option,
 )
@@ -73,10 +75,9 @@ accept_move_option = click.option(
     is_flag=True,
     help="Accept that messages are deleted, or are skipped on the peers too.",
 )
-subscription_option = click.option("-s", "--subscription", required=True, help="Subscription name.")
 
 
-@click.group()
+@click.group(commands=queue_jobs.COMMANDS)
 def subscriptions() -> None:
     """Manage subscriptions and their positions."""
 

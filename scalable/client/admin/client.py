@@ -30,6 +30,7 @@ from scalable.client.admin.jobs import JobAdmin
 from scalable.client.admin.limits import LimitAdmin
 from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.migration import MigrationAdmin
+from scalable.client.admin.queue_jobs import QueueJobAdmin
 from scalable.client.admin.replication import ReplicationAdmin
 from scalable.client.admin.reports import ReportAdmin
 from scalable.client.admin.schemas import SchemaAdmin
@@ -97,6 +98,7 @@ class Admin(
     TopologyAdmin,
     SegmentAdmin,
     MessageAdmin,
+    QueueJobAdmin,
     WritePauseAdmin,
     SchemaAdmin,
     MigrationAdmin,

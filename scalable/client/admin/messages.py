@@ -117,8 +117,8 @@ class MessageAdmin(RestClient):
             "sinceMs": since_ms,
             "untilMs": until_ms,
             "text": text,
-            "field": _list_conditions(fields or ()),
-            "property": _list_conditions(properties or ()),
+            "field": list_conditions(fields or ()),
+            "property": list_conditions(properties or ()),
             "reason": reason,
             "order": order,
             "cursor": cursor,
@@ -297,7 +297,7 @@ class MessageAdmin(RestClient):
         return cast("rest.LostBatches", self._object("POST", path, params={"fromSegmentId": from_segment_id}))
 
 
-def _list_conditions(conditions: Mapping[str, str] | Sequence[str]) -> list[str]:
+def list_conditions(conditions: Mapping[str, str] | Sequence[str]) -> list[str]:
     if isinstance(conditions, Mapping):
         return [format_equality(name, str(value)) for name, value in conditions.items()]
     return [conditions] if isinstance(conditions, str) else list(conditions)

@@ -159,6 +159,14 @@ class DeadLetterFailed(Conflict):
     problem: str
 
 
+class DeadLetterTopicUnknown(Conflict):
+    code = "dead_letter_topic_unknown"
+    message_template = "The dead-letter topic of subscription {subscription} is not known."
+    hint_template = "Name the topic that its workers use, or name {default_topic} to create that one."
+    subscription: str
+    default_topic: str
+
+
 class LastAttemptShared(Conflict):
     """Only the SDK raises this error."""
 

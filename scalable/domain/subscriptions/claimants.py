@@ -23,3 +23,8 @@ def to_claimant(name: str, client_id: str) -> str:
 def to_name(claimant: str) -> str:
     name, _, _ = claimant.partition(_SEPARATOR)
     return name
+
+
+def to_client_id(claimant: str) -> str:
+    _, _, client_id = claimant.partition(_SEPARATOR)
+    return client_id

@@ -12,6 +12,7 @@ from scalable.domain.errors import BatchInvalid
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages
+from scalable.domain.subscriptions.queue_jobs import JobCount
 from scalable.domain.topics import Layout
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
@@ -22,9 +23,9 @@ from scalable.services.subscriptions.backlog import (
     SegmentBacklog,
     read_backlog,
 )
-from scalable.services.subscriptions.counting import PAGE_BATCHES, Unacknowledged
+from scalable.services.subscriptions.counting import PAGE_BATCHES, Unacknowledged, read_batches
 from scalable.storage.registry import get_storage
-from scalable.storage.types import StoredBatch
+from scalable.storage.types import SegmentKey, StoredBatch
 from scalable.wire.json_messages import MAX_PAGE_BYTES, page_bytes
 from scalable.wire.records.batch import Record, decode_batch, decode_header
 from scalable.wire.records.header import BatchAttributes
@@ -96,11 +97,15 @@ def peek_heads(*, name: TopicName, subscription: str, count: int) -> PeekResult:
     """Return the next message of each segment that consumers can read now. The oldest `count` come first.
 
     Segments are read side by side, so a subscription has no single next message. A stream reads a segment
-    only after its ancestors. Messages that wait for their delivery time do not count.
+    only after its ancestors. Messages that wait for their delivery time do not count. Nor do a queue's jobs
+    that a consumer has, or that wait for a retry.
 
     Raises the same errors as `peek`.
     """
     record, layout = _find(name, subscription)
+    if record.type is SubscriptionType.QUEUE:
+        return _peek_next_jobs(record, count)
+
     backlog = read_backlog(record, layout)
     now_ms = milliseconds(database_now())
     scan = Scan(size_bytes=MAX_SCAN_BYTES)
@@ -109,8 +114,7 @@ def peek_heads(*, name: TopicName, subscription: str, count: int) -> PeekResult:
     unfinished_ids: set[int] = set()
     is_complete = True
     for segment_id, message_count in sorted(backlog.reachable.items()):  # Parents have lower ids.
-        is_blocked = not unfinished_ids.isdisjoint(layout.segments[segment_id].parent_ids)
-        if is_blocked and record.type is not SubscriptionType.QUEUE:
+        if not unfinished_ids.isdisjoint(layout.segments[segment_id].parent_ids):
             unfinished_ids.add(segment_id)
             continue
         if not message_count:
@@ -126,6 +130,26 @@ def peek_heads(*, name: TopicName, subscription: str, count: int) -> PeekResult:
 
     messages = _fill_page(_sort_by_age(record.incarnation, heads)[:count])
     return PeekResult(messages, complete=is_complete and len(messages) == min(count, len(heads)))
+
+
+def _peek_next_jobs(record: SubscriptionRecord, count: int) -> PeekResult:
+    storage, incarnation = get_storage(), record.incarnation
+    jobs = storage.list_next_jobs(incarnation=incarnation, subscription=record.name)
+
+    scan = Scan(size_bytes=MAX_SCAN_BYTES)
+    heads: list[PeekedMessage] = []
+    for job in jobs:
+        for batch in read_batches(SegmentKey(incarnation, job.segment_id), job.offsets, scan):
+            scan.charge(batch.payload)
+            if batch.base_offset == job.base_offset:
+                heads += decode_messages(job.segment_id, batch, job.offsets)
+
+    messages = _fill_page(_sort_by_age(incarnation, heads)[:count])
+    is_complete = len(heads) == len(jobs) and len(messages) == min(count, len(jobs))
+    if not jobs:  # Ready jobs can be behind more delayed ones than were examined.
+        counts, has_unexamined = storage.count_queue_jobs(incarnation=incarnation, subscription=record.name)
+        is_complete = not has_unexamined or counts["ready"] == JobCount(0, is_exact=True)
+    return PeekResult(messages, complete=is_complete)
 
 
 def _sort_by_age(incarnation: int, messages: Sequence[PeekedMessage]) -> list[PeekedMessage]:
@@ -149,16 +173,15 @@ def _find_head(
     unread = Unacknowledged(subscription.incarnation, backlog.cursors, max_ranges=PAGE_BATCHES)
     delayed_count = 0
     for batch, offsets in unread.read_messages(scan, page_bytes=PAGE_BYTES, page_batches=HEAD_PAGE_BATCHES):
-        due_offsets = _select_due(subscription, unread, batch, offsets, now_ms)
+        due_offsets = _select_due(unread, batch, offsets, now_ms)
         if due_offsets:
-            messages = _decode(backlog.segment.segment_id, batch, due_offsets[:1])
+            messages = decode_messages(backlog.segment.segment_id, batch, due_offsets[:1])
             return messages[0] if messages else None, delayed_count
         delayed_count += len(offsets)
     return None, delayed_count
 
 
 def _select_due(
-    subscription: SubscriptionRecord,
     unread: Unacknowledged,
     batch: StoredBatch,
     offsets: list[int],
@@ -172,8 +195,6 @@ def _select_due(
 
     if not is_delayed:
         return offsets
-    if subscription.type is SubscriptionType.QUEUE:
-        return []
 
     # Most consumers of a stream ignore delays. The others read past the message, and leave it pending.
     cursors = [unread.cursors[index] for index in unread.find_cursors(batch)]
@@ -207,14 +228,14 @@ def _messages(
     unread = Unacknowledged(subscription.incarnation, backlog.cursors, max_ranges=max(count, PAGE_BATCHES))
 
     for batch, offsets in unread.read_messages(scan, page_bytes=PAGE_BYTES, page_batches=page_batches):
-        messages = _decode(backlog.segment.segment_id, batch, offsets[:count]) if offsets else []
+        messages = decode_messages(backlog.segment.segment_id, batch, offsets[:count]) if offsets else []
         yield from messages
         count -= len(messages)
         if not count:
             return
 
 
-def _decode(segment_id: int, batch: StoredBatch, offsets: Sequence[int]) -> list[PeekedMessage]:
+def decode_messages(segment_id: int, batch: StoredBatch, offsets: Sequence[int]) -> list[PeekedMessage]:
     """Return the messages at these offsets, or none if the batch is corrupt."""
     try:
         header = decode_header(batch.payload)

@@ -282,7 +282,7 @@ def skip_message(
 
         if not preview:
             _record_move(topic, locked, "skip", backlog, {segment_id: 1})
-            _acknowledge_message(locked, store, offset, key_id)
+            acknowledge_message(locked, store, offset, key_id)
             quotas.add_skipped(locked.subscription_id, 1)
             subscriptions.mark_active(locked.subscription_id)
             audit.record(
@@ -297,7 +297,7 @@ def skip_message(
     return _build_result(topic, record, backlog, _Plan({}, remaining), applied=not preview)
 
 
-def _acknowledge_message(locked: SubscriptionRecord, store: SegmentKey, offset: int, key_id: int) -> None:
+def acknowledge_message(locked: SubscriptionRecord, store: SegmentKey, offset: int, key_id: int) -> None:
     """Acknowledge a message in the cursor that has its key, and let the key's next message follow."""
     storage = get_storage()
     hash16 = bucket_hash(key_id)

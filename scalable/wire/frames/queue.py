@@ -9,8 +9,10 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
+from scalable.domain.subscriptions.pending import MAX_ERROR_LENGTH
 from scalable.wire.frames.base import MAX_BIGINT, Frame, Number, ServerSent
 from scalable.wire.frames.consume import Window
 
@@ -86,6 +88,20 @@ class NegativeAck(Frame, frozen=True, tag="negative_ack"):
     """False if the application never saw the messages, so the delivery should not be counted."""
     suspect: bool = False
     """True if another message may have caused the failure. The delivery then counts as unreported."""
+    error: Annotated[str, msgspec.Meta(max_length=MAX_ERROR_LENGTH, pattern=r"^[^\x00]*\Z")] | UnsetType = (
+        UNSET
+    )
+    """Why the messages have failed, for operators. It needs a node of version 0.10, like `may_run`."""
+    may_run: bool | UnsetType = UNSET
+    """Whether a handler may still have the messages, so that no operator may shorten the delay.
+
+    If this is left out, that is assumed for the first minute.
+    """
+
+    @property
+    def size_in_ranges(self) -> int:
+        """The number of ranges that would take as much space as the ranges and the error."""
+        return len(self.ranges) + len(self.error or "") // 4
 
 
 class Renew(Frame, frozen=True, tag="renew"):

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from scalable.wire.rest.parameters import *
     from scalable.wire.rest.policies import *
     from scalable.wire.rest.pulsar import *
+    from scalable.wire.rest.queue_jobs import *
     from scalable.wire.rest.replication import *
     from scalable.wire.rest.reports import *
     from scalable.wire.rest.schemas import *

@@ -226,6 +226,13 @@ CALLS: dict[str, Call] = {
     "resumeSubscription": lambda admin: admin.resume_subscription(TOPIC, SUBSCRIPTION),
     "listBlockedKeys": lambda admin: admin.list_blocked_keys(TOPIC, SUBSCRIPTION),
     "retryBlockedKeys": lambda admin: admin.retry_blocked_keys(TOPIC, SUBSCRIPTION),
+    "listQueueJobs": lambda admin: admin.list_queue_jobs(TOPIC, SUBSCRIPTION, "retrying", content=True),
+    "runQueueJobs": lambda admin: admin.run_queue_jobs(TOPIC, SUBSCRIPTION, state="scheduled"),
+    "cancelQueueJobs": lambda admin: admin.cancel_queue_jobs(TOPIC, SUBSCRIPTION, fields={"id": "7"}),
+    "deadLetterQueueJobs": lambda admin: admin.dead_letter_queue_jobs(TOPIC, SUBSCRIPTION, all=True),
+    "deadLetterBlockedKey": lambda admin: admin.dead_letter_blocked_key(
+        TOPIC, SUBSCRIPTION, {"segmentId": 0, "offset": 0}
+    ),
     "releaseBlockedKey": lambda admin: admin.release_blocked_key(TOPIC, SUBSCRIPTION, "0"),
     "setSubscriptionRoles": lambda admin: admin.set_subscription_roles(TOPIC, SUBSCRIPTION, ["r"]),
     "deleteSubscription": lambda admin: admin.delete_subscription(TOPIC, SUBSCRIPTION),
@@ -385,7 +392,12 @@ CALLS: dict[str, Call] = {
     "seekSegment": lambda admin: admin.seek_segment(SEGMENT, SUBSCRIPTION, 1),
     "clearSegmentBacklog": lambda admin: admin.clear_segment_backlog(SEGMENT, SUBSCRIPTION),
 }
+JOB_PROGRESS = (
+    b'{"changed": 0, "running": 0, "skipped": 0, "undecoded": 0, "scanned": 0, '
+    b'"cursor": null, "startCursor": ""}'
+)
 SPECIAL_BODIES = {
+    **dict.fromkeys(["run", "cancel", "deadLetter"], JOB_PROGRESS),
     "batches": b"",
     "backlog": b"0",
     "changes": b'{"changes": []}',

@@ -154,6 +154,9 @@ async def test_next_worker_leaves_only_a_stuck_message_waiting(
     async with running(handler=jobs.blocking, **limited(live_node, topic, kind, max_deliveries)):
         await eventually(lambda: b"other" in jobs.starts)
     assert (jobs.starts[b"hang"], backlog(admin, topic)) == (1, 1 if kind == "queue" else 2)
+    if kind == "queue":
+        (subscription,) = admin.list_subscriptions(topic)
+        assert admin.run_queue_jobs(topic, subscription["name"], state="retrying")["running"] == 1
 
 
 @pytest.mark.sweep(rest="nightly")

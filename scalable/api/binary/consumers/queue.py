@@ -226,6 +226,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
                 ranges=[(claimed.first, claimed.end) for claimed in delivery.ranges],
                 delay_ms=round(LOST_RETRY_SECONDS * 1_000),
                 count_delivery=False,
+                may_run=False,
             )
         )
 

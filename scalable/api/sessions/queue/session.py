@@ -268,6 +268,7 @@ class QueueSession(SubscriptionSession):
                 self._unwritten_batch(frame.segment_id, frame.ranges).acknowledge(frame)
             case NegativeAck():
                 self._unwritten_batch(frame.segment_id, frame.ranges).return_claims(frame)
+                self._waiting_ranges += frame.size_in_ranges - len(frame.ranges)
             case Renew():
                 self._unwritten_batch(frame.segment_id, frame.ranges).renew(frame)
 
@@ -413,7 +414,7 @@ class QueueSession(SubscriptionSession):
                     self._confirm_renewals(frames, complete=False)
                 continue
 
-            for (delay_ms, count_delivery, suspect), ranges in batch.returned.items():
+            for (delay_ms, count_delivery, suspect, error, may_run), ranges in batch.returned.items():
                 release = ClaimUpdate.release(
                     segment_id,
                     attachment.session,
@@ -422,7 +423,7 @@ class QueueSession(SubscriptionSession):
                     count_delivery=count_delivery,
                     suspect=suspect,
                 )
-                changes.append(_ClaimChange(release))
+                changes.append(_ClaimChange(release._replace(error=error, may_run=may_run)))
 
             for attempt, frames in batch.renewals.items():
                 renewal = ClaimUpdate.renewal(

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from scalable.client.admin.client import Admin
@@ -12,6 +13,7 @@ from scalable.client.consumer.base import FRAME_RANGES, Membership, registration
 from scalable.client.consumer.options import InitialPosition
 from scalable.client.nodes import ServiceAddress
 from scalable.domain.errors import FrameInvalid
+from scalable.domain.versions import is_older
 from scalable.wire.frames import Hello, NegativeAck, QueueAck, QueueBatch, QueueRequest, Renew, Subscribe
 from scalable.wire.frames.queue import group_by_ranges
 
@@ -97,10 +99,21 @@ class QueueConnector:
 
 async def send_together(connection: Connection, frames: list[QueueRequest]) -> None:
     """Send the frames in order, combined into as few as their size allows."""
+    if any(isinstance(frame, NegativeAck) for frame in frames) and is_older(
+        connection.welcome.version, "0.10.0"
+    ):
+        # During a rolling upgrade, a node that does not know these fields would refuse the frame.
+        frames = [
+            replace(frame, error=UNSET, may_run=UNSET) if isinstance(frame, NegativeAck) else frame
+            for frame in frames
+        ]
+
     for group in group_by_ranges(frames, _size_in_ranges):
         await connection.send(QueueBatch(frames=group) if len(group) > 1 else group[0])
 
 
 def _size_in_ranges(frame: QueueRequest) -> int:
     """Estimate a frame's size in offset ranges, the unit in which `group_by_ranges` limits a group."""
-    return FRAME_RANGES + (len(frame.ranges) if isinstance(frame, QueueAck | NegativeAck | Renew) else 0)
+    if isinstance(frame, NegativeAck):
+        return FRAME_RANGES + frame.size_in_ranges
+    return FRAME_RANGES + (len(frame.ranges) if isinstance(frame, QueueAck | Renew) else 0)

@@ -482,7 +482,9 @@ class QueueReceiveQueue:
         if claimed is not None and claimed.may_be_blamed:
             self.isolation.reject(claimed)
         else:
-            segment.fail_attempt(offset, delay_ms=delay_ms)
+            # A worker sets that delay if a handler outlives it.
+            may_run = self.demand is not None and self.demand.unfinished_delay_ms > 0
+            segment.fail_attempt(offset, delay_ms=delay_ms, reason=reason, may_run=may_run)
 
     def return_unhandled(self, message: QueueMessage, *, delay_ms: int) -> None:
         """Release a delivery that a worker has received but not handled, without counting it."""
@@ -490,7 +492,8 @@ class QueueReceiveQueue:
         offset = message.message_id.offset
         if segment is not None and segment.is_running(message):
             del segment.running[offset]
-            segment.returned.setdefault(Release(delay_ms, count_delivery=False), set()).add(offset)
+            release = Release(delay_ms, count_delivery=False, may_run=False)
+            segment.returned.setdefault(release, set()).add(offset)
 
     # Deadlines
 
@@ -586,7 +589,9 @@ class QueueReceiveQueue:
         if expired:
             self.isolation.mark_concurrent()
         for segment, claimed, delay_ms in expired:
-            segment.fail_attempt(claimed.offset, delay_ms=delay_ms, suspect=claimed.may_be_blamed)
+            segment.fail_attempt(
+                claimed.offset, delay_ms=delay_ms, suspect=claimed.may_be_blamed, may_run=True
+            )
         return any(segment.returned for segment in self._busy)
 
     def fail_attempts(self, socket: int) -> None:
@@ -603,7 +608,7 @@ class QueueReceiveQueue:
                 if self.demand is None:
                     segment.fail_attempt(claimed.offset, suspect=claimed.may_be_blamed)
                 else:
-                    release = Release(self.demand.unfinished_delay_ms, count_delivery=False)
+                    release = Release(self.demand.unfinished_delay_ms, count_delivery=False, may_run=True)
                     segment.returned.setdefault(release, set()).add(claimed.offset)
 
     def return_buffered(self, socket: int) -> None:

@@ -23,6 +23,7 @@ from scalable.client.consumer.message import BaseMessage
 from scalable.client.consumer.queue.moves import OldSocket
 from scalable.client.serializers import ValueT_co
 from scalable.client.transactions.work import TransactionWork
+from scalable.domain.subscriptions.pending import MAX_ERROR_LENGTH
 
 Range = tuple[int, int]
 
@@ -102,6 +103,9 @@ class Release(NamedTuple):
     delay_ms: int = 0
     count_delivery: bool = True
     suspect: bool = False
+    error: str | msgspec.UnsetType = msgspec.UNSET
+    may_run: bool | msgspec.UnsetType = msgspec.UNSET
+    """It matters only with a delay."""
 
 
 UNSEEN = Release(count_delivery=False)
@@ -301,18 +305,30 @@ class QueueSegment:
         self.received_at.pop(offset, None)
         return self.running.pop(offset, None)
 
-    def fail_attempt(self, offset: int, *, delay_ms: int = 0, suspect: bool = False) -> None:
+    def fail_attempt(
+        self,
+        offset: int,
+        *,
+        delay_ms: int = 0,
+        suspect: bool = False,
+        reason: str | None = None,
+        may_run: bool = False,
+    ) -> None:
         """Release a message that the application has failed to process, for redelivery after `delay_ms`.
 
         The attempt counts, unless `suspect` asks the server to make the message a suspect instead. A last
         attempt that was rejected with a reason is not released: only this consumer knows the reason, so it
-        publishes the dead letter itself.
+        publishes the dead letter itself. `may_run` says that a handler may still have the message.
         """
         claimed = self.stop_running(offset)
         if claimed is not None and claimed.last and claimed.reason is not None and not suspect:
             self._keep_as_dead_letter(claimed)
         else:
-            self.returned.setdefault(Release(delay_ms, suspect=suspect), set()).add(offset)
+            error = (reason or "")[:MAX_ERROR_LENGTH].replace("\0", " ")
+            release = Release(delay_ms, suspect=suspect, error=error or msgspec.UNSET)
+            if delay_ms:
+                release = release._replace(may_run=may_run)
+            self.returned.setdefault(release, set()).add(offset)
 
     def _keep_as_dead_letter(self, claimed: Claimed) -> None:
         """Move a message to `dead`, as if the server had delivered it once more than `max_deliveries`."""

@@ -9,6 +9,21 @@ LANGUAGE sql IMMUTABLE STRICT AS $$
     SELECT to_timestamp(least(deliver_at_ms, 253402300799000) / 1000.0)
 $$;
 
+-- A claim's `session` is the session's id, followed by `@` and the Unix time of the claim in milliseconds. A column for that
+-- time would break the calls that run during an upgrade, and a table would cost each claim a row.
+CREATE FUNCTION segment_stamp_session(session_id text, claimed_at timestamptz) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT session_id || '@' || (date_part('epoch', claimed_at) * 1000)::bigint::text
+$$;
+
+CREATE FUNCTION segment_session_id(session text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+    SELECT split_part(session, '@', 1)
+$$;
+
+-- Return NULL for a transaction's claim, and for a claim from before the upgrade that added the time.
+CREATE FUNCTION segment_claimed_at_ms(session text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+    SELECT nullif(split_part(session, '@', 2), '')::bigint
+$$;
+
 -- Return a cursor's claims that start in [low, high), including the expired claims.
 CREATE FUNCTION segment_list_claims(p_cursor_id bigint, low bigint, high bigint) RETURNS SETOF segment_pending
 LANGUAGE plpgsql STABLE
@@ -275,8 +290,8 @@ BEGIN
                     state := segment_split_pending(state, log.log_id, claim_end);
                     state.undelivered := greatest(0, state.undelivered - (candidate.session IS NULL AND claim_end = candidate.end_offset)::integer);
                     UPDATE segment_pending p
-                    SET session = taker['sessions'] ->> slot, consumer = taker ->> 'consumer', due_at = lease_end, deliveries = delivery_count,
-                        reported = false, unreported = unreported_count
+                    SET session = segment_stamp_session(taker['sessions'] ->> slot, started_at), consumer = taker ->> 'consumer',
+                        due_at = lease_end, deliveries = delivery_count, reported = false, unreported = unreported_count
                     WHERE p.cursor_id = state.cursor_id AND p.first_offset = claim_first;
                     RETURN NEXT;
                     remaining := remaining - (claim_end - claim_first);
@@ -334,7 +349,7 @@ BEGIN
                         new_pending := new_pending || segment_pending_row(
                             cursor_id => state.cursor_id, first_offset => claim_first, end_offset => claim_end,
                             batch_offset => batch_base, due_at => lease_end, deliveries => 1, reported => false,
-                            session => taker['sessions'] ->> slot, consumer => taker ->> 'consumer');
+                            session => segment_stamp_session(taker['sessions'] ->> slot, started_at), consumer => taker ->> 'consumer');
                         RETURN NEXT;
                         remaining := remaining - (claim_end - claim_first);
                     END IF;
@@ -513,7 +528,7 @@ BEGIN
             UPDATE segment_pending p
             SET due_at = due, deliveries = p.deliveries - delivery_decrement, reported = p.reported OR p_reported,
                 session = CASE WHEN keep_claims THEN p.session END, consumer = CASE WHEN keep_claims THEN p.consumer END
-            WHERE p.cursor_id + 0 = cursor.cursor_id AND p.session = p_session
+            WHERE p.cursor_id + 0 = cursor.cursor_id AND p.session IS NOT NULL AND segment_session_id(p.session) = p_session
               AND p.first_offset + 0 >= greatest(firsts[i], state.position) AND p.first_offset + 0 < ends[i]
             RETURNING p.end_offset - p.first_offset AS count
         )
@@ -536,13 +551,18 @@ BEGIN
     FOR change IN
         SELECT * FROM ROWS FROM (jsonb_to_recordset(updates) AS (
             segment_id bigint, session text, firsts bigint[], ends bigint[], due_in_seconds float8, keeps_claims boolean,
-            delivery_decrement integer, is_reported boolean)) WITH ORDINALITY
+            delivery_decrement integer, is_reported boolean, error text, may_run boolean)) WITH ORDINALITY
     LOOP
         CONTINUE WHEN cursor_ids[array_position(segment_ids, change.segment_id)] IS NULL;
         update_index := change.ordinality - 1;
         message_count := (segment_update_claims(
             p_incarnation, change.segment_id, p_subscription, change.session, change.firsts, change.ends,
             change.due_in_seconds, change.keeps_claims, change.delivery_decrement, change.is_reported)).messages;
+        IF message_count > 0 AND NOT change.keeps_claims AND (change.error IS NOT NULL OR change.due_in_seconds > 0) THEN
+            PERFORM segment_record_failures(
+                cursor_ids[array_position(segment_ids, change.segment_id)], change.firsts, change.ends,
+                change.due_in_seconds, change.error, change.may_run);
+        END IF;
         RETURN NEXT;
     END LOOP;
 END

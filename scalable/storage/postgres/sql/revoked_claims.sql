@@ -8,12 +8,12 @@
 CREATE FUNCTION segment_list_consumer_claims(p_incarnation bigint, p_subscription text, p_consumer text)
 RETURNS TABLE (segment_id bigint, cursor_id bigint, cursor_incarnation bigint, session text, offsets int8multirange)
 LANGUAGE sql STABLE AS $$
-    SELECT l.segment_id, c.cursor_id, c.incarnation, p.session, range_agg(int8range(p.first_offset, p.end_offset))
+    SELECT l.segment_id, c.cursor_id, c.incarnation, segment_session_id(p.session), range_agg(int8range(p.first_offset, p.end_offset))
     FROM segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS state,
          segment_list_claims(c.cursor_id, state.position, state.frontier) AS p
     WHERE l.incarnation = p_incarnation AND c.subscription = p_subscription AND state.ranges > 0
       AND p.consumer = p_consumer AND p.due_at < '9999-01-01'
-    GROUP BY l.segment_id, c.cursor_id, c.incarnation, p.session
+    GROUP BY l.segment_id, c.cursor_id, c.incarnation, segment_session_id(p.session)
 $$;
 
 -- Release and record a consumer's claims, and return their segments. The caller has locked the cursors.
@@ -55,6 +55,6 @@ BEGIN
     RETURN revoked - (
         SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}')
         FROM segment_find_pending(cursor.cursor_id, cursor.log_id, revoked) AS p
-        WHERE p.consumer = p_consumer AND p.session <> ALL (sessions));
+        WHERE p.consumer = p_consumer AND segment_session_id(p.session) <> ALL (sessions));
 END
 $$;

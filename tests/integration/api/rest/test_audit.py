@@ -278,6 +278,8 @@ def test_read_only_mode_rejects_changes(db: None, method: str, path: str) -> Non
     role = "system" if path.startswith("/admin/v2/segments") else "admin"
     queries = {"skipCorruptBatch": "?offset=0", "release": "?keyId=0", "redriveByReason": "?reason=r"}
     queries["disconnect"] = "?consumer=c&registeredAtMs=0"
+    if "/blockedKeys/" in path:
+        queries["deadLetter"] = "?segmentId=0&offset=0"
     required_query = queries.get(path.split("/")[-1], "")
     with override_settings(SCALABLE_READ_ONLY=True):
         assert Rest(role).error(method, path + required_query) == (403, "read_only")

@@ -49,6 +49,8 @@ EXCEPTIONS = {
     "It acts on messages and traffic, which change without anybody's request.": """
         producer.delete replication.acknowledge_gaps schema.prune subscription.redrive subscription.retry_keys
         topic.discard_dead_letters topic.move topic.skip_lost_batches
+        subscription.run_jobs subscription.cancel_jobs subscription.dead_letter_jobs
+        subscription.dead_letter_key
     """,
     "Its state allows only the next step.": """
         migration.cancel migration.cut_over migration.resume migration.start replication.forget

@@ -31,6 +31,14 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "skip": ("POST", "/skip", None),
     "retryBlockedKeys": ("POST", "/blockedKeys/retry", None),
     "releaseBlockedKey": ("POST", "/blockedKeys/release?keyId=0", None),
+    "deadLetterBlockedKey": (
+        "POST",
+        "/blockedKeys/deadLetter?segmentId=0&offset=9&deadLetterTopic=failed",
+        None,
+    ),
+    "runQueueJobs": ("POST", "/jobs/run", {"all": True}),
+    "cancelQueueJobs": ("POST", "/jobs/cancel", {"all": True}),
+    "deadLetterQueueJobs": ("POST", "/jobs/deadLetter", {"all": True, "deadLetterTopic": "failed"}),
     "disconnectConsumer": ("POST", "/disconnect?consumer=a&registeredAtMs=", None),
     "undoSeek": ("POST", "/undo", None),
     "clearBacklog": ("POST", "/skip-all", None),
@@ -82,6 +90,7 @@ def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
         "setSubscriptionExclusive",
         "retryBlockedKeys",
         "releaseBlockedKey",
+        "deadLetterBlockedKey",
         "disconnectConsumer",
     }:
         kind = "STREAM"
@@ -119,7 +128,7 @@ def test_subscription_says_which_actions_the_caller_can_take(settings) -> None:
     grants.grant(scope=Scope("public"), role="viewer", actions=["lookup"], actor="test")
     Rest("billing").call("PUT", BILLING)
 
-    assert list_refusals("billing") == {}
+    assert list_refusals("billing") == {"changeJobs": "Only a queue has jobs."}
     assert list_refusals("stranger")["pause"] == "Subscription billing does not belong to role stranger."
     assert list_refusals("viewer")["delete"] == "Role viewer lacks the consume permission."
     assert Rest("stranger").json(BILLING)["allowedActions"] == []

@@ -60,7 +60,9 @@ def test_only_the_last_rejection_with_a_reason_keeps_the_claim() -> None:
     queue.deliver(delivery((0, 1, 1), (1, 2, 2)), since=0.0)
     for message in take(queue):
         queue.return_message(message, delay_ms=5, reason="broken")
-    assert outcomes(queue) == [NegativeAck(segment_id=0, ranges=[(0, 1)], delay_ms=5)]
+    assert outcomes(queue) == [
+        NegativeAck(segment_id=0, ranges=[(0, 1)], delay_ms=5, error="broken", may_run=False)
+    ]
     (dead,) = queue.dead_messages()
     assert (dead.offset, dead.reason) == (1, "broken")
     queue.acknowledge(dead.message)

@@ -138,10 +138,23 @@ def test_late_ack_or_nack_removes_redelivered_copy() -> None:
     assert take(receive_queue, LEASE_SECONDS) == []
     assert outcomes(receive_queue) == [
         QueueAck(segment_id=0, incarnation=1, ranges=[(0, 1)]),
-        NegativeAck(segment_id=0, ranges=[(1, 2)], delay_ms=5),
+        NegativeAck(segment_id=0, ranges=[(1, 2)], delay_ms=5, may_run=False),
     ]
     assert [each.offset for each in receive_queue.dead_messages()] == [2]
     assert receive_queue.segments[0].owed_permits == 5
+
+
+def test_worker_says_that_a_handler_outlives_it() -> None:
+    receive_queue = make_queue(0)
+    receive_queue.demand = Demand(1)
+    receive_queue.deliver(delivery((0, 1, 1)), since=0.0)
+    (message,) = take(receive_queue)
+
+    receive_queue.demand.unfinished_delay_ms = 60_000
+    receive_queue.return_message(message, delay_ms=60_000, reason="stuck\0")
+    assert outcomes(receive_queue) == [
+        NegativeAck(segment_id=0, ranges=[(0, 1)], delay_ms=60_000, error="stuck ", may_run=True)
+    ]
 
 
 def test_nacks_are_grouped_by_delay() -> None:
@@ -150,8 +163,8 @@ def test_nacks_are_grouped_by_delay() -> None:
     for message in take(receive_queue):
         receive_queue.return_message(message, delay_ms=1_000 if message.message_id.offset < 3 else 5)
     assert outcomes(receive_queue) == [
-        NegativeAck(segment_id=0, ranges=[(0, 3)], delay_ms=1_000),
-        NegativeAck(segment_id=0, ranges=[(3, 4)], delay_ms=5),
+        NegativeAck(segment_id=0, ranges=[(0, 3)], delay_ms=1_000, may_run=False),
+        NegativeAck(segment_id=0, ranges=[(3, 4)], delay_ms=5, may_run=False),
     ]
     assert outcomes(receive_queue) == []
 

@@ -51,7 +51,7 @@ def test_timeout_counts_only_against_the_received_message() -> None:
     take_batch(queue, 1, 8.0)
     assert not queue.expire_attempts(34.0)
     assert queue.expire_attempts(36.0)
-    assert outcomes(queue) == [NegativeAck(segment_id=0, ranges=[(0, 1)], delay_ms=2_000)]
+    assert outcomes(queue) == [NegativeAck(segment_id=0, ranges=[(0, 1)], delay_ms=2_000, may_run=True)]
 
 
 def test_suspect_gets_its_own_batch() -> None:

@@ -16,6 +16,7 @@ import {
 import { messageSummary } from "../messages/summary.js";
 import { textPreview } from "../messages/values.js";
 import { peerWarning } from "../replication/shared_progress.js";
+import { openKeepBlockedMessage } from "../subscriptions/dead_letter_topic.js";
 import { disconnectButton } from "../subscriptions/disconnect.js";
 import { rateLimitButton } from "../subscriptions/rate_limit.js";
 import { refusal } from "../subscriptions/refusals.js";
@@ -48,7 +49,12 @@ export function lagFixes(problem) {
     case "failing_keys":
       return [blocked, change("Retry all now…", () => openRetryKeys(topic, subscription))];
     case "failing_message":
-      return [message, blocked, skip()];
+      return [
+        message,
+        blocked,
+        change("Keep as dead letter…", () => openKeepBlockedMessage(topic, subscription, details)),
+        skip(""),
+      ];
     case "held_keys":
     case "held_limit":
     case "look_ahead_limit":

@@ -65,5 +65,5 @@ export function readNext(topic, subscription) {
 /** Explain why `readNext` has found nothing. @param {Api.PeekResult} next */
 export const explainNoNext = ({ complete }) =>
   complete
-    ? "It has acknowledged all messages, apart from any that are delayed or wait for an open transaction."
+    ? "It has acknowledged all messages, apart from any that are delayed, running or retrying, or wait for an open transaction."
     : "Its next message is in a corrupt batch, or behind more delayed messages than the server examines.";

@@ -16,6 +16,7 @@ import {
   render,
 } from "../kit/index.js";
 import { messageId, textPreview } from "../messages/values.js";
+import { openKeepBlockedMessage } from "../subscriptions/dead_letter_topic.js";
 import { refusal } from "../subscriptions/refusals.js";
 import { consumerLink } from "./key_ranges.js";
 import { topic } from "./store.js";
@@ -68,6 +69,10 @@ function actions(row) {
   const canRetry = row.nextRetryAtMs !== null && state !== "timed_out";
   return [
     canRetry && action("Retry now…", () => openRetryKeys(topic.name, name, keyId)),
+    " ",
+    message &&
+      state !== "held" &&
+      action("Dead letter…", () => openKeepBlockedMessage(topic.name, name, message)),
     " ",
     message && action("Skip…", () => openSkipMessage(topic.name, name, message)),
   ];

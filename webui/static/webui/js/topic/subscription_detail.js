@@ -28,6 +28,7 @@ import { showBlockedKeys } from "./blocked_keys.js";
 import { consumerLimitButtons } from "./consumer_limits.js";
 import { consumerLink, foldKeyRanges, hashShare, mountKeyRanges, showKeyRanges } from "./key_ranges.js";
 import { lagThresholdButton, lagThresholdLines } from "./lag_threshold.js";
+import { showQueueJobs } from "./queue_jobs.js";
 import { topic } from "./store.js";
 import { lastMove, subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
 
@@ -185,6 +186,11 @@ function showStats(name, stats) {
     })),
   );
   showBlockedKeys(name, stats);
+
+  // Pulsar reports no jobs, so an attached queue keeps its segments' backlogs.
+  const hasJobs = stats.type === "QUEUE" && supports("queueJobs") && !isInternal(name);
+  showQueueJobs(hasJobs ? name : null, stats);
+  byId("key-ranges").hidden = hasJobs;
   showKeyRanges(stats, problem, job);
   shownStats = stats;
 }
@@ -273,6 +279,7 @@ export function showSubscription(summary) {
   }
   shownStats = null;
   showBlockedKeys(null);
+  showQueueJobs(null);
   shownKey = key;
   for (const { stop } of polls.splice(0)) stop();
   byId("selection").hidden = !summary;

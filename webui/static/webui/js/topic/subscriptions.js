@@ -44,7 +44,7 @@ function selectionLink(row) {
   function onclick(event) {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return;
     event.preventDefault();
-    params.set({ subscription: row.name, consumer: null });
+    params.set({ subscription: row.name, consumer: null, "jobs-offset": null });
   }
   return h(
     "a",

@@ -1,0 +1,1 @@
+"""List the jobs of a queue, and let an operator change them."""
