@@ -173,6 +173,7 @@ async def test_access(trials):
             ["user:bob > Manage", "Set password"],
             {"password": f"{PASSWORD}!"},
             bad=[({"password": "short"}, "too short")],
+            late=STALE,
         ),
         Form(
             "/access",
