@@ -182,6 +182,10 @@ def list_consumers(
     )
 
 
+def has_consumer(incarnation: int, subscription_id: int, *, name: str, client_id: str) -> bool:
+    return _select(incarnation, subscription_id).filter(name=name, client_id=client_id).exists()
+
+
 def list_open_segments(incarnation: int, *, subscription_id: int, name: str) -> dict[int, bool]:
     """Return the segments that a V5 consumer has open on any node, and whether each is Key_Shared."""
     rows = _select(incarnation, subscription_id).filter(name=name).values_list("segment_ids", "is_key_shared")

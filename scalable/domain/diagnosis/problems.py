@@ -388,13 +388,16 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
         "msgBacklog": lag.backlog,
         "suggestedConsumers": lag.suggested_consumers,
     }
+    if lag.is_queue:
+        details["queue"] = True
     if lag.sharing and lag.sharing.peers:
         details |= {"peers": lag.sharing.peer_names, "standby": lag.sharing.is_standby}
         if explanation.cause in SKIPPABLE_CAUSES:
             fix += f" A skip also applies to {_join(lag.sharing.peer_names)}."
 
     # Only a second run can tell whether the consumer advances, and webhooks hear of a problem once.
-    wait_ms = min(OBSERVATION_MS, lag.threshold_ms) if explanation.watch else 0
+    is_watched = explanation.watch and (explanation.watch.consumer or not lag.is_queue)
+    wait_ms = min(OBSERVATION_MS, lag.threshold_ms) if is_watched else 0
     return Finding("lag", "warning", resource, summary.strip(), fix, details, subscription, wait_ms=wait_ms)
 
 
@@ -589,7 +592,33 @@ def _describe_cause(lag: Lag, explanation: Explanation) -> tuple[str, str]:
         idle = f"Of those, {explanation.idle_consumers:,}" if explanation.idle_consumers else "More consumers"
         return f"{idle} cannot help, because {reason}.", fix
 
+    if lag.is_queue and (sentences := _list_queue_sentences(explanation).get(explanation.cause)):
+        return sentences
     return _list_cause_sentences(lag, explanation)[explanation.cause]
+
+
+def _list_queue_sentences(explanation: Explanation) -> Mapping[str, tuple[str, str]]:
+    """Like `_list_cause_sentences`, for the causes that name a queue's jobs."""
+    job = f"{explanation.segment_id}:{explanation.offset}"
+    return {
+        "stuck_message": (
+            f"Consumer {explanation.consumer} has held job {job} for {_duration(explanation.held_ms or 0)}.",
+            "Read the consumer's log. Disconnect it if it hangs, and another consumer gets its jobs."
+            " If the job is just long, raise the lag threshold.",
+        ),
+        "failing_jobs": (
+            f"Many jobs are failing ({explanation.jobs or 0:,}).",
+            "More consumers would not help. Read the retrying jobs' errors, and repair the cause.",
+        ),
+        "failing_message": (
+            f"Job {job} has failed {_count(explanation.attempts or 0, 'time')}.",
+            "Read the consumers' logs. Repair the handler, cancel the job, or keep it as a dead letter.",
+        ),
+        "open_transaction": (
+            f"Job {job} is acknowledged in a transaction that is still open.",
+            "If the transaction's application has stopped, abort it, or wait until it times out.",
+        ),
+    }
 
 
 def _list_cause_sentences(lag: Lag, explanation: Explanation) -> Mapping[str, tuple[str, str]]:

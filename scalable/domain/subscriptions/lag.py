@@ -1,7 +1,8 @@
 """Decide why a subscription lags.
 
-A periodic *diagnosis* first asks `Lag.explain_blockage`, and then `Lag.explain`. One look cannot tell whether
-a consumer is stuck, so each diagnosis leaves a `Watch` for the next.
+A periodic *diagnosis* first asks `Lag.explain_blockage`, and then `Lag.explain`. For a queue, it asks
+`Lag.explain_queue`. One look cannot tell whether a consumer is stuck, so each diagnosis leaves a `Watch` for
+the next.
 
 * A *key range* is the part of a segment's message keys that one consumer, its *owner*, reads.
 * A *pending* message is unacknowledged, but its range has passed it, so that other keys can go on. The
@@ -24,9 +25,11 @@ from scalable.domain.sizing import CATCH_UP_SECONDS, Need
 from scalable.domain.subscriptions.backlog import Blockers
 from scalable.domain.subscriptions.balance import MIN_HOT_MESSAGES
 from scalable.domain.subscriptions.blocked_keys import MANY_KEYS, BlockedKey, PendingCounts
+from scalable.domain.subscriptions.claimants import to_client_id, to_name
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import Bound
+from scalable.domain.subscriptions.queue_jobs import QueueJobs
 from scalable.domain.subscriptions.standby import Sharing
 
 OBSERVATION_MS = 8_000
@@ -36,6 +39,9 @@ STANDSTILL_MESSAGES = 5
 PAUSE_THRESHOLDS = 2
 """A consumer that was seen working may pause for this many lag thresholds."""
 HOT_SHARE = 0.5
+STANDSTILL_HOLDS = 3
+"""While other jobs wait too, a job is stuck only after this many times the usual time of a claim."""
+FAILING_ATTEMPTS = 3
 
 Obstacle = Literal["sole_consumer", "exclusive", "encrypted_batches", "checkpoint_group", "range_limit"]
 """What keeps consumers from sharing a segment."""
@@ -51,7 +57,9 @@ Cause = Literal[
     "held_limit",
     "look_ahead_limit",
     "failing_keys",
+    "failing_jobs",
     "failing_message",
+    "open_transaction",
     "held_keys",
     "stuck_message",
     "stalled_consumer",
@@ -78,6 +86,7 @@ PREDICTABLE_CAUSES: frozenset[Cause] = frozenset(
     }
 )
 """With any other cause, a subscription's total rates do not tell when its lag ends."""
+QUEUE_CAUSES: frozenset[Cause] = frozenset({"failing_jobs", "open_transaction"})
 _CAUSES_BEFORE_RATE_LIMIT: frozenset[Cause] = frozenset(
     {"disconnected_consumer", "blocked_limit", "unacknowledged_limit", "failing_keys", "failing_message"}
 )
@@ -129,6 +138,18 @@ class Blockage(NamedTuple):
     oldest: OldestKey | None
 
 
+class QueueProgress(NamedTuple):
+    """A queue's longest held job, the next one to run, and the number of those that wait for a retry.
+
+    The consumer of the `running` job has `claimed` jobs in all. That is 0 if it is no longer connected.
+    """
+
+    running: QueueJobs | None
+    claimed: int
+    ready: QueueJobs | None
+    retrying: int
+
+
 class Watch(Struct, frozen=True, rename="camel"):
     """What one diagnosis leaves for the next: `consumer` has been at `positions` since `since_ms`.
 
@@ -146,7 +167,8 @@ class Watch(Struct, frozen=True, rename="camel"):
 class Explanation(Struct, frozen=True, rename="camel", omit_defaults=True):
     """The details of a lag problem. `segment_id` and `offset` name the message that shows the cause.
 
-    A stuck message `is_awaited` if a handover or a later segment waits for it.
+    A stuck message `is_awaited` if a handover or a later segment waits for it. For a queue's stuck job,
+    `client_id` tells its consumer from namesakes, and `held_ms` is how long that has had it.
     """
 
     cause: Cause
@@ -162,6 +184,9 @@ class Explanation(Struct, frozen=True, rename="camel", omit_defaults=True):
     attempts: int | None = None
     bound: Bound | None = None
     limit: int | None = None
+    jobs: int | None = None
+    client_id: str | None = None
+    held_ms: int | None = None
     watch: Watch | None = None
 
 
@@ -204,6 +229,7 @@ class Lag:
     """The subscription's limit in messages per second, if that is what holds its rate."""
     need: Need | None = None
     is_at_maximum: bool = False
+    is_queue: bool = False
 
     @property
     def _needs_consumers(self) -> bool:
@@ -217,14 +243,15 @@ class Lag:
         An explanation that names a consumer, a message, keys or a limit came from a closer look than the
         rates allow, so it stays.
         """
-        if self.rate_limit and self.consumers and not (known and known.cause in _CAUSES_BEFORE_RATE_LIMIT):
+        # A queue's consumer gets a job only after the rate limit has let it pass.
+        precedes_limit = known and (known.cause in _CAUSES_BEFORE_RATE_LIMIT or known.held_ms)
+        if self.rate_limit and self.consumers and not precedes_limit:
             return Explanation("rate_limit")
         if known is None:
             return self._explain_by_rates()
 
-        has_evidence = (
-            known.consumer or known.obstacle or known.keys or known.limit or known.offset is not None
-        )
+        evidence = (known.consumer, known.obstacle, known.keys, known.jobs, known.limit)
+        has_evidence = any(evidence) or known.offset is not None
         return known if has_evidence else replace(self._explain_by_rates(), watch=known.watch)
 
     def _explain_by_rates(self) -> Explanation:
@@ -369,6 +396,56 @@ class Lag:
         else:
             explanation = self._explain_by_rates()
         return replace(explanation, watch=watch)
+
+    def explain_queue(self, queue: QueueProgress, *, previous: Watch | None, now_ms: int) -> Explanation:
+        """Return why a queue lags: a stuck job, or else the rates, or else why its jobs do not end."""
+        job = queue.running
+        held_ms = now_ms - job.claimed_at_ms if job and job.claimed_at_ms else None
+        is_recent = held_ms is not None and held_ms < min(OBSERVATION_MS, self.threshold_ms)
+        if not (job and job.claimant and queue.claimed) or is_recent:
+            # This watch records only when the subscription was examined.
+            return replace(self._explain_waiting_jobs(queue), watch=Watch(None, 0, now_ms, now_ms))
+
+        # A consumer that works through its prefetched jobs holds them for long too, but its oldest changes.
+        last_watch = previous if previous and previous.consumer else None
+        watch = _continue_watch(last_watch, job.claimant, (job.segment_id << 40) + job.first, now_ms)
+        if held_ms is None:  # The job was claimed before the upgrade.
+            held_ms = now_ms - watch.since_ms
+
+        if held_ms < self._allow_hold_ms(queue, now_ms) or not self._stands_still(watch):
+            return replace(self._explain_waiting_jobs(queue), watch=watch)
+        return Explanation(
+            "stuck_message",
+            job.segment_id,
+            job.first,
+            to_name(job.claimant),
+            client_id=to_client_id(job.claimant) or None,
+            held_ms=held_ms,
+            watch=watch,
+        )
+
+    def _allow_hold_ms(self, queue: QueueProgress, now_ms: int) -> float:
+        """If ready jobs lag too, a job that is merely long must not hide that consumers are missing."""
+        has_late_jobs = queue.ready is not None and now_ms - queue.ready.due_at_ms >= self.threshold_ms
+        usual_ms = 1000 * queue.claimed / self.capacity if has_late_jobs and self.capacity else 0
+        return max(self.threshold_ms, STANDSTILL_HOLDS * usual_ms)
+
+    def _explain_waiting_jobs(self, queue: QueueProgress) -> Explanation:
+        by_rates = self._explain_by_rates()
+        if by_rates.cause != "slow_consumers":
+            return by_rates
+
+        if queue.retrying >= MANY_KEYS:
+            return Explanation("failing_jobs", jobs=queue.retrying)
+        # A job that crashes its consumers never waits for a retry.
+        for job in filter(None, (queue.ready, queue.running)):
+            failures = job.attempts - (job is queue.running)
+            if failures >= FAILING_ATTEMPTS:
+                return Explanation("failing_message", job.segment_id, job.first, attempts=failures)
+
+        if queue.running and queue.running.is_reserved and not queue.ready:
+            return Explanation("open_transaction", queue.running.segment_id, queue.running.first)
+        return by_rates
 
     def _stands_still(self, watch: Watch) -> bool:
         """Return whether the watched position has not moved for unusually long.

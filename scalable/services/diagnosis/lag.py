@@ -13,18 +13,22 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import bucket_hash
 from scalable.domain.names import is_attached
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.claimants import to_client_id, to_name
 from scalable.domain.subscriptions.lag import (
+    QUEUE_CAUSES,
     Blockage,
     Explanation,
     Lag,
     Obstacle,
     OldestKey,
+    QueueProgress,
     RangeProgress,
     WaitingKey,
     Watch,
     find_oldest,
 )
 from scalable.domain.subscriptions.pending import MAX_HELD_MESSAGES, MAX_LOOK_AHEAD, PendingKey
+from scalable.domain.subscriptions.queue_jobs import JobState, QueueJobs
 from scalable.domain.topics import Layout
 from scalable.metadata import pending, presence, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
@@ -84,9 +88,11 @@ def find_lag_problems(*, now_ms: int, stored: Sequence[Problem]) -> Iterator[Fin
     for resource, summary in sorted(local, key=find_last_check_ms):
         lag = _to_lag(summary)
         explanation = None
-        may_be_at_limit = lag.backlog >= min(MAX_UNACKNOWLEDGED_RANGES, MAX_UNACKNOWLEDGED_ENTRIES)
-        if summary.consumers and (summary.type != SubscriptionType.QUEUE or may_be_at_limit):
+        if summary.consumers:
             explanation = last_explanations.get((summary.incarnation, summary.name))
+            # The subscription may have been a queue at the last run.
+            if explanation and not lag.is_queue and explanation.cause in QUEUE_CAUSES:
+                explanation = None
             if monotonic() < deadline:
                 explanation = _update_explanation(summary, lag, explanation, now_ms)
 
@@ -131,13 +137,14 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
         sharing=summary.sharing,
         need=summary.suggestion.need,
         is_at_maximum=summary.suggestion.reason == "maximum",
+        is_queue=summary.type == SubscriptionType.QUEUE,
         rate_limit=summary.rate_limit if summary.is_at_rate_limit else None,
     )
 
 
 def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_ms: int) -> Explanation | None:
     if record.type is SubscriptionType.QUEUE:
-        return _find_claim_limit(record) or _find_entry_limit(record)
+        return _inspect_queue(record, lag, previous, now_ms)
 
     layout = subscriptions.read_layout(record.incarnation)
     backlog = read_backlog(record, layout, Scan(cpu_seconds=SCAN_CPU_SECONDS))
@@ -171,6 +178,35 @@ def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_m
     if not reached_limit and backlog.set_aside >= MAX_LOOK_AHEAD:
         reached_limit = _find_look_ahead_limit(record, layout, ranges)
     return replace(reached_limit or explanation, watch=explanation.watch)
+
+
+def _inspect_queue(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_ms: int) -> Explanation:
+    may_be_at_limit = lag.backlog >= min(MAX_UNACKNOWLEDGED_RANGES, MAX_UNACKNOWLEDGED_ENTRIES)
+    if may_be_at_limit and (reached_limit := _find_claim_limit(record) or _find_entry_limit(record)):
+        return replace(reached_limit, watch=Watch(None, 0, now_ms, now_ms))
+
+    storage = get_storage()
+    incarnation, name = record.incarnation, record.name
+
+    def find_first(state: JobState) -> QueueJobs | None:
+        jobs = storage.list_queue_jobs(incarnation=incarnation, subscription=name, state=state, limit=1)
+        return jobs[0] if jobs else None
+
+    running = find_first("running")
+    claimed = 0
+    if running and running.claimant and _is_connected(record, running.claimant):
+        claimed = storage.count_claimed(incarnation=incarnation, subscription=name, consumer=running.claimant)
+
+    counts, _ = storage.count_queue_jobs(incarnation=incarnation, subscription=name)
+    progress = QueueProgress(running, claimed, find_first("ready"), counts["retrying"].jobs)
+    return lag.explain_queue(progress, previous=previous, now_ms=now_ms)
+
+
+def _is_connected(record: SubscriptionRecord, claimant: str) -> bool:
+    """The claims of a dead node's consumers stay until they expire, and nobody can disconnect those."""
+    return presence.has_consumer(
+        record.incarnation, record.subscription_id, name=to_name(claimant), client_id=to_client_id(claimant)
+    )
 
 
 def _find_claim_limit(record: SubscriptionRecord) -> Explanation | None:

@@ -58,7 +58,8 @@ _RETRY_AT_MS = """CASE WHEN CASE WHEN p.session IS NULL
     THEN p.due_at > statement_timestamp() OR p.deliveries > 0 AND p.reported
     ELSE p.deliveries > 1 AND p.unreported = 0 END THEN (extract(epoch FROM p.due_at) * 1000)::bigint END"""
 # A delayed message stays at the position and would hide the lag of the messages behind it. In that case
-# the query also reads the pending ranges that are due first and the next undispatched batches.
+# the query also reads the pending ranges that are due first, the next undispatched batches, and the running
+# jobs, which count from their claims. Otherwise a scheduled job or a retry would hide a consumer that hangs.
 _LAGS = f"""
 SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
        ceil(sum((c.hash_end - c.hash_start + 1) * (greatest(0, log_end - at.frontier) + at.pending
@@ -84,6 +85,8 @@ SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
                       IS DISTINCT FROM 'aborted'
                   AND CASE WHEN EXISTS (SELECT FROM segment_target t WHERE t.log_id = l.log_id)
                       THEN NOT segment_is_excluded(l.log_id, c.subscription, b.base_offset) ELSE true END)
+               UNION ALL
+               (SELECT NULL, segment_oldest_claim_ms(at, 100) WHERE at.ranges > 0)
            ) AS later)) ELSE head.stored_at_ms END),
        array_agg(ARRAY[c.hash_start, c.hash_end, CASE WHEN at.ranges = 0 THEN head.stored_at_ms ELSE (
            SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint

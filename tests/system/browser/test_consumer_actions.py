@@ -7,7 +7,7 @@ import threading
 import pytest
 from playwright.async_api import expect
 
-from scalable.client import AsyncStreamConsumer, Message, Worker
+from scalable.client import AsyncQueueConsumer, AsyncStreamConsumer, Message, Worker
 from scalable.models import AttachedCluster
 from tests.support.console import Console
 from tests.support.rest.changes import CHANGES, rate_limit
@@ -110,6 +110,28 @@ async def test_attached_topic_offers_no_action_that_pulsar_lacks(
     actions = page.locator("button").filter(has_text=re.compile("Pause writes|Limit rate|Disconnect"))
     await expect(actions).to_have_count(0)
     await console.screenshot("attached-actions")
+
+
+async def test_hung_queue_consumer_is_disconnected_from_its_problem(console, application):
+    page, node = console.page, console.node
+    console.call("PUT", f"{ORDERS}/subscriptions/mail?type=QUEUE")
+    await application.send(["customer"])
+
+    def connect():
+        return AsyncQueueConsumer(node.url, "orders", "mail", node.admin_token, name="mailer")
+
+    async with connect() as hung:
+        await hung.receive(TIMEOUT_SECONDS)
+        async with connect() as namesake:
+            await console.open("/topics/public/default/orders/subscriptions?subscription=mail")
+            banner = page.locator(".problem", has_text="Consumer mailer has held job")
+            await expect(banner).to_be_visible()
+            await console.screenshot("hung-queue-consumer")
+
+            await banner.get_by_role("button", name="Disconnect").click()
+            await expect(page.get_by_role("dialog")).to_contain_text("1 unacknowledged message will go")
+            await page.locator("dialog [type=submit]").click()
+            assert (await namesake.receive(TIMEOUT_SECONDS)).key == "customer"
 
 
 async def test_subscription_starts_and_resets_at_another_position(

@@ -91,3 +91,16 @@ BEGIN
     WHERE l.incarnation = p_incarnation;
 END
 $$;
+
+-- Return when the longest held of a queue's first claims was made. A job that hangs soon is among the first.
+CREATE FUNCTION segment_oldest_claim_ms(state segment_position, max_claims integer) RETURNS bigint
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN (SELECT min(segment_claimed_at_ms(session)) FROM (
+        SELECT p.session FROM segment_pending p
+        WHERE p.session IS NOT NULL AND p.cursor_id + 0 = state.cursor_id AND p.first_offset + 0 >= state.position
+        ORDER BY p.first_offset + 0 LIMIT max_claims) AS claims);
+END
+$$;

@@ -269,6 +269,52 @@ def test_queue_at_a_limit_names_it(
     assert "unacknowledged_limit" not in causes(rest)
 
 
+@pytest.mark.core
+@pytest.mark.parametrize("situation", ["first attempt", "retry", "behind a scheduled job"])
+def test_hung_queue_consumer_is_named_with_its_job(rest: Rest, situation: str) -> None:
+    topic = make_topic("orders", segments=1)
+    subscribe(topic, kind=SubscriptionType.QUEUE)
+    if situation == "behind a scheduled job":
+        call(rest, "POST", f"{ORDERS}/messages", {"value": "later", "deliverAtMs": 4_000_000_000_000})
+    offset = int(situation == "behind a scheduled job")
+    fill(rest, ORDERS, 1)
+
+    elect_leader(topic)
+    Node.objects.update(heartbeat_at=database_now() + timedelta(hours=1))
+    for client_id in ("healthy", "hung"):
+        ClientConnection.objects.create(
+            id=uuid4(),
+            node=Node.objects.all()[0],
+            incarnation=topic.incarnation,
+            subscription_id=Subscription.objects.get(name="s").pk,
+            name="worker",
+            client_id=client_id,
+            connected_at_ms=1,
+        )
+
+    storage, key = get_storage(), SegmentKey(topic.incarnation, 0)
+    limits = {"max_messages": 1, "max_bytes": 9_999, "lease_seconds": 600}
+    storage.claim(key, subscription="s", consumer="worker\thung", session="c", **limits)
+
+    # The job has been running for ten minutes.
+    age_messages(600)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE segment_pending SET deliveries = %s,"
+            " session = segment_stamp_session('c', now() - interval '10 minutes') WHERE session IS NOT NULL",
+            [2 if situation == "retry" else 1],
+        )
+    assert diagnose(rest) == []  # One look cannot tell whether the consumer advances.
+
+    row = ProblemRow.objects.get(kind="lag")
+    row.details["watch"]["sinceMs"] -= 30_000
+    row.found_at_ms -= 30_000
+    row.save()
+    (problem,) = diagnose(rest)
+    assert f"Consumer worker has held job 0:{offset} for" in problem["summary"]
+    assert (problem["details"]["cause"], problem["details"]["clientId"]) == ("stuck_message", "hung")
+
+
 @pytest.mark.nightly
 def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")

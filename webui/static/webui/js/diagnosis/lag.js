@@ -9,6 +9,7 @@ import {
   format,
   h,
   isAttached,
+  pageUrl,
   params,
   render,
   topicUrl,
@@ -38,7 +39,10 @@ export function lagFixes(problem) {
   const disconnect =
     details.consumer &&
     !isAttached(topic) &&
-    disconnectButton({ topic, subscription, consumer: details.consumer }, { disabledReason });
+    disconnectButton(
+      { topic, subscription, consumer: details.consumer, clientId: details.clientId },
+      { disabledReason },
+    );
   const message = can("read", topic) && link("View message", "messages", { message: messageId(details) });
   const blocked =
     !isOpen && can("read", topic) && link("View blocked keys", "subscriptions", { subscription });
@@ -48,7 +52,14 @@ export function lagFixes(problem) {
     case "blocked_limit":
     case "failing_keys":
       return [blocked, change("Retry all now…", () => openRetryKeys(topic, subscription))];
+    case "failing_jobs":
+      return link("View retrying jobs", "subscriptions", { subscription, jobs: "retrying" });
+    case "open_transaction":
+      return [manage, button("View transactions", { href: pageUrl("transactions") })];
+    case "unacknowledged_limit":
+      return details.consumer ? [consumer, disconnect] : manage;
     case "failing_message":
+      if (details.queue) return [message, manage];
       return [
         message,
         blocked,
@@ -60,7 +71,7 @@ export function lagFixes(problem) {
     case "look_ahead_limit":
       return [blocked, consumer, disconnect];
     case "stuck_message": // The consumer may be healthy, so a skip is not the recommended fix.
-      return [message, consumer, disconnect, skip("")];
+      return [message, consumer, disconnect, !details.queue && skip("")];
     case "disconnected_consumer":
     case "stalled_consumer":
       return [consumer, disconnect];

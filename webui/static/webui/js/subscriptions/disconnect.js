@@ -15,10 +15,12 @@ export function disconnectButton(target, options) {
   });
 }
 
-/** A problem names only the consumer. @param {Target} target */
-async function findSession({ topic, subscription, consumer }) {
+/** A problem does not say when the consumer has joined. @param {Target} target */
+async function findSession({ topic, subscription, consumer, clientId }) {
   const { consumers } = await api.get(api.subscriptionPath(topic, subscription));
-  const [session, namesake] = consumers.filter((row) => row.consumerName === consumer);
+  const [session, namesake] = consumers.filter(
+    (row) => row.consumerName === consumer && (!clientId || row.clientId === clientId),
+  );
   if (namesake) throw new Error(`Several consumers are named ${consumer}. Choose one in the subscription.`);
   if (!session) throw new Error(`${consumer} has already left.`);
   return session;
