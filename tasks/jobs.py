@@ -16,6 +16,7 @@ from scalable.services import (
     jobs,
     load,
     payload_tables,
+    policy_history,
     quotas,
     retention,
     storage,
@@ -275,6 +276,7 @@ def delete_expired_idempotency_keys() -> None:
 @periodic
 def autoscale_tick() -> None:
     """Run the autoscaler for the topics that are due."""
+    policy_history.record_defaults()
     autoscaler.evaluate_due_topics()
 
 

@@ -15,7 +15,7 @@ from scalable.models.access import (
 )
 from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
-from scalable.models.autoscale import Decision, Evaluation, RetiredCount
+from scalable.models.autoscale import Decision, Evaluation, PolicyDefaults, RetiredCount
 from scalable.models.classic_topics import ClassicNamespace, ClassicTopic
 from scalable.models.cluster import Clock, Heartbeat, Process, Release, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node, TopicMove
@@ -127,6 +127,7 @@ __all__ = [
     "Peer",
     "PendingKey",
     "PendingRollup",
+    "PolicyDefaults",
     "Problem",
     "Process",
     "ProducerLease",

@@ -91,3 +91,13 @@ class RetiredCount(models.Model):
 
     def __str__(self) -> str:
         return f"{self.name}: {self.count}"
+
+
+class PolicyDefaults(models.Model):
+    """The policy fields in the server's settings, since a worker first ran the autoscaler with them."""
+
+    since_ms = models.BigIntegerField(primary_key=True)
+    policy = models.JSONField()
+
+    def __str__(self) -> str:
+        return f"Defaults since {self.since_ms}"

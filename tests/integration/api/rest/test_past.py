@@ -13,6 +13,7 @@ from scalable.models import AuditEvent, LoadRollup, Segment, Topic
 from scalable.services import policy_history
 from scalable.services.reports.advice import export_policies
 from scalable.services.reports.daily import today
+from tasks import jobs
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.scaling import record_history
 from tests.support.services.aged_topics import split
@@ -83,6 +84,24 @@ def test_report_gets_the_thresholds_of_the_load_map(rest, raised_threshold, monk
 
     monkeypatch.setattr(policy_history, "MAX_CHANGES_OF_ALL_TOPICS", 1)
     assert export(today() - timedelta(days=3)) == []
+
+
+def test_new_server_default_does_not_change_the_past(rest, settings):
+    def restart_worker(**defaults):
+        settings.SCALABLE_POLICY_DEFAULTS = defaults
+        policy_history.record_defaults.cache_clear()
+        jobs.autoscale_tick.apply().get()
+
+    rest.call("PUT", ORDERS)
+    restart_worker(splitMsgRateInThreshold=2_000)
+    restart_worker(splitMsgRateInThreshold=2_000)
+    pass_time(minutes=10)
+    record_history("orders", [1_000.0] * 3)
+    restart_worker()
+
+    assert known(rest.json(f"{ORDERS}/loadMap")["rows"][0]["ratios"]) == [0.5] * 3
+    periods = export_policies(today()).past_thresholds[Topic.objects.get(name="orders").pk]
+    assert [period.thresholds[0] for period in periods] == [2_000, 11_500]
 
 
 def test_thresholds_are_unknown_where_the_audit_log_ends(rest, raised_threshold, settings):

@@ -240,7 +240,7 @@ def test_populate_covers_every_topic_table() -> None:
     unrelated_tables |= {"scalable_tokencutoff", "scalable_reporterlease", "scalable_loadgap"}
     unrelated_tables.add("scalable_pauseversion")
     unrelated_tables |= {"scalable_webhook", "scalable_announcedproblem", "scalable_webhookdelivery"}
-    unrelated_tables.add("scalable_webhookorigin")
+    unrelated_tables |= {"scalable_webhookorigin", "scalable_policydefaults"}
     unrelated_tables |= {"scalable_topicmigration", "scalable_migrationpage"}  # They precede their topic.
     unrelated_tables.add("scalable_inplacemigration")  # A finished one outlives its cluster.
     unrelated_tables |= {"scalable_attachedcluster", "scalable_attachedtopic"}  # The poller deletes these.
