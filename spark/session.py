@@ -29,8 +29,9 @@ LOOPBACK = "127.0.0.1"
 
 # For short jobs and micro-batches, the optimizing compiler and a concurrent collector cost more CPU than they
 # save. Without that compiler, the JVM shrinks its code cache to 48 MB, which the load reporter would fill.
-# With its default metaspace, it collects the whole heap five times while it loads Spark's classes.
-_SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC -XX:MetaspaceSize=256m"
+# With its default metaspace, it collects the whole heap repeatedly while it loads Spark's classes.
+_OPTIMIZING_JVM = "-XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC -XX:MetaspaceSize=256m"
+_SMALL_JVM = f"-XX:TieredStopAtLevel=1 {_OPTIMIZING_JVM}"
 _EXECUTOR_LOGGING = f"-Dlog4j2.configurationFile={(ROOT / 'spark' / 'executor-log4j2.properties').as_uri()}"
 _DEFAULTS = {
     "spark.driver.extraJavaOptions": _SMALL_JVM,
@@ -100,6 +101,11 @@ def make_session(
 
     logging.getLogger("py4j").setLevel(logging.WARNING)
     return session
+
+
+def large_job_settings(master: str) -> dict[str, str]:
+    """Return the defaults that let the tasks use the optimizing compiler. A cluster's driver only plans."""
+    return {f"spark.{'driver' if is_local(master) else 'executor'}.extraJavaOptions": _OPTIMIZING_JVM}
 
 
 def choose_settings(

@@ -38,6 +38,8 @@ logger = logging.getLogger("spark.batch.compact")
 
 BYTES_PER_FILE = 512 * 1024 * 1024
 """One task sorts and writes at most this much of the input, which is a few million rows."""
+LARGE_BYTES = 200_000_000
+"""The optimizing compiler added an eighth to the CPU time for 120 MB, and saved a quarter for 430 MB."""
 _SCRATCH = "_compacting"
 _PARQUET_OPTIONS = {
     "compression": "zstd",
@@ -126,6 +128,13 @@ def _count_files(size_bytes: int, *, cores: int) -> int:
     return busy_cores * math.ceil(size_bytes / busy_cores / BYTES_PER_FILE)
 
 
+def pending_bytes(location: str, *, before: date) -> int:
+    """Return the size of the days that `compact` would merge."""
+    files, directory = resolve_location(location)
+    days = [parquet_sizes(files, path) for day, path in list_days(files, directory) if day < before]
+    return sum(sum(sizes.values()) for sizes in days if not _is_compact(list(sizes)))
+
+
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
     parser = job_parser("compact", __doc__, environment)
     parser.add_argument(
@@ -140,7 +149,10 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
 def main() -> int:
     options = parse_options(sys.argv[1:], os.environ)
     return run_job(
-        "compact", options, lambda session: compact(session, options.history, before=options.before)
+        "compact",
+        options,
+        lambda session: compact(session, options.history, before=options.before),
+        is_large=lambda: pending_bytes(options.history, before=options.before) > LARGE_BYTES,
     )
 
 

@@ -37,6 +37,8 @@ from spark.history import (
 )
 
 KEYS_PER_TOPIC = 10
+LARGE_BYTES = 1_000_000_000
+"""A report plans more than a compaction does. For 100 MB, the optimizing compiler added half its CPU time."""
 SMALL_TOPICS = 300
 """The usage history of this many topics is a small input."""
 MAX_POINTS = 144
@@ -161,8 +163,12 @@ def _output_folder(options: argparse.Namespace) -> str:
     return options.into or f"{options.output}/day={options.day}"
 
 
+def _measure_day(options: argparse.Namespace) -> int:
+    return recorded_bytes(options.history, first=options.day, last=options.day)
+
+
 def _report(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
-    is_small = recorded_bytes(options.history, first=options.day, last=options.day) <= SMALL_BYTES
+    is_small = _measure_day(options) <= SMALL_BYTES
     history = read_recorded(session, options.history, recorded, columns=["hot_keys"])
 
     with fitted(session, is_small=is_small):
@@ -243,7 +249,12 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
 
 def main() -> int:
     options = parse_options(sys.argv[1:], os.environ)
-    return run_job("daily_report", options, lambda session: report(session, options))
+    return run_job(
+        "daily_report",
+        options,
+        lambda session: report(session, options),
+        is_large=lambda: _measure_day(options) > LARGE_BYTES,
+    )
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ from scalable.domain.names import TopicName
 from scalable.locations import HISTORY, STORAGE_SETTING, list_names, storage_location
 from spark.errors import summarize_error
 from spark.master import check_master_and_storage
-from spark.session import make_session
+from spark.session import large_job_settings, make_session
 
 logger = logging.getLogger("spark.batch.runner")
 
@@ -129,8 +129,17 @@ def days_ago(parser: argparse.ArgumentParser, days: int) -> date:
     return (datetime.now(parser.get_default("zone")) - timedelta(days=days)).date()
 
 
-def run_job(name: str, options: argparse.Namespace, work: Callable[[SparkSession], Result]) -> int:
-    """Run a job and return its exit status: 0 on success, 1 on failure, 143 if cancelled."""
+def run_job(
+    name: str,
+    options: argparse.Namespace,
+    work: Callable[[SparkSession], Result],
+    *,
+    is_large: Callable[[], bool] = lambda: False,
+) -> int:
+    """Run a job and return its exit status: 0 on success, 1 on failure, 143 if cancelled.
+
+    `is_large` tells, before Spark starts, whether the JVM's optimizing compiler will pay off.
+    """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
 
     try:
@@ -143,7 +152,7 @@ def run_job(name: str, options: argparse.Namespace, work: Callable[[SparkSession
         with (directory / f"{name}.lock").open("w") as lock:
             if not take_lock(lock, seconds=LOCK_TIMEOUT_SECONDS if options.with_parent else 0):
                 raise SystemExit(f"Another {name} job is running in {directory}. Wait for it to finish.")
-            return _run(name, options, directory, work)
+            return _run(name, options, directory, work, is_large)
     except Cancelled:
         sys.stderr.flush()
         os._exit(CANCELLED)  # Finalizers could block on the interrupted Py4J call.
@@ -172,7 +181,11 @@ def take_lock(lock: IO[str], *, seconds: float) -> bool:
 
 
 def _run(
-    name: str, options: argparse.Namespace, directory: Path, work: Callable[[SparkSession], Result]
+    name: str,
+    options: argparse.Namespace,
+    directory: Path,
+    work: Callable[[SparkSession], Result],
+    is_large: Callable[[], bool],
 ) -> int:
     status_file = StatusFile(name, directory / f"{name}.json")
     try:
@@ -184,13 +197,14 @@ def _run(
                 f" {STORAGE_SETTING} to storage that it shares with the workers."
             )
 
+        defaults = _DEFAULTS | (large_job_settings(options.master) if is_large() else {})
         session = _start_session(
             lambda: make_session(
                 name=f"scalable-topics {name}",
                 master=options.master,
                 directory=directory,
                 storage=options.storage,
-                defaults=_DEFAULTS,
+                defaults=defaults,
                 configuration=dict(setting.split("=", 1) for setting in options.conf),
             )
         )

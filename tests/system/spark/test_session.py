@@ -13,7 +13,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from spark.batch.runner import job_parser
-from spark.session import choose_settings
+from spark.session import choose_settings, large_job_settings
 from spark.streaming.options import parse_options
 from tests.system.spark.waiting import WAIT_SECONDS
 
@@ -91,6 +91,12 @@ def test_defaults_file_replaces_the_reporters_defaults_but_not_its_options(
     assert options.default_settings.keys() - passed.keys() == {"spark.sql.ui.retainedExecutions"}
     assert passed["spark.sql.shuffle.partitions"] == "1"
     assert "sets spark.sql.shuffle.partitions itself" in caplog.text
+
+
+@pytest.mark.parametrize(("master", "process"), [("local[2]", "driver"), ("spark://master:7077", "executor")])
+def test_large_job_optimizes_the_process_that_runs_its_tasks(master: str, process: str) -> None:
+    ((name, options),) = large_job_settings(master).items()
+    assert (name, "TieredStopAtLevel" in options) == (f"spark.{process}.extraJavaOptions", False)
 
 
 @pytest.mark.parametrize(("cores", "master"), [(1, "local[1]"), (2, "local[1]"), (16, "local[2]")])

@@ -215,6 +215,7 @@ def test_compaction_preserves_rows(
     assert before["msg_rate_in"].to_pylist() == [float(number) for number in range(20)]
     assert compact.compact(session, str(history), before=DAY) == {"days": 0, "files": 0, "unreadable": []}
     tomorrow = DAY + timedelta(days=1)
+    assert compact.pending_bytes(str(history), before=tomorrow) == size_bytes
     assert compact.compact(session, str(history), before=tomorrow) == {
         "days": 1,
         "files": 3,
@@ -222,6 +223,7 @@ def test_compaction_preserves_rows(
     }
     assert read().equals(before)
     assert len(list((history / f"day={DAY}").iterdir())) == file_count
+    assert compact.pending_bytes(str(history), before=tomorrow) == 0
     assert compact.compact(session, str(history), before=tomorrow) == {
         "days": 0,
         "files": 0,
