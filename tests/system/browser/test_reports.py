@@ -17,6 +17,7 @@ from tests.support.reports import (
     RAISE_LIMIT,
     blame_key,
     create_topic,
+    job_result,
     pretend_load_history,
     store_report,
     topic_day,
@@ -133,3 +134,25 @@ async def test_peak_of_the_last_minute_is_shown_although_the_segments_changed(co
     await console.open("/reports")
     await expect(console.page.locator("#topic-facts")).to_contain_text("Busiest segmentUp to 294%")
     await expect(console.page.get_by_role("img", name="Busiest segment: 294%")).to_be_visible()
+
+
+@pytest.mark.nightly
+async def test_load_without_thresholds_is_shown_as_unknown(console: Console) -> None:
+    def record() -> None:
+        from_ms = job_result(date(2025, 3, 5))["fromMs"]
+        unjudged = [Point(from_ms + n * 60_000, 9, 9, 0, 1, 0, judged_minutes=0) for n in range(60)]
+        judged = [Point(from_ms + n * 60_000, 9, 9, 18, 1, 0.5) for n in range(30, 60)]
+        unknown = {"points": tuple(unjudged), "peak_load": 0, "unjudged_minutes": 60, "messages": 5_000}
+        partly = {"points": (*unjudged[:30], *judged), "peak_load": 0.5, "unjudged_minutes": 30}
+        store_report(
+            date(2025, 3, 5),
+            topic_day(ORDERS, create_topic(ORDERS), **unknown),
+            topic_day(CLICKS, create_topic(CLICKS), **partly),
+        )
+
+    await run_sync(record)
+    await console.open("/reports")
+    await expect(console.page.locator("#topic-facts")).to_contain_text("Busiest segmentUnknown")
+    await expect(console.page.locator("#topics tbody tr").first).to_contain_text("UnknownUnknown")
+    await expect(console.page.locator("#totals")).to_contain_text("whose threshold is unknown")
+    await console.screenshot("report-unknown-load")

@@ -1,6 +1,9 @@
 """Spark with its files on an S3-compatible store."""
 
+import json
+import os
 import signal
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -18,6 +21,7 @@ from scalable.locations import HISTORY, STORAGE_SETTING, list_names, resolve_loc
 from scalable.models import LoadProgress
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
 from tests.system.spark.cluster import Cluster
+from tests.system.spark.recorded import DAY, minute, record
 from tests.system.spark.store import STORAGE, Store, start_store
 from tests.system.spark.waiting import WAIT_SECONDS, wait_until
 
@@ -112,6 +116,21 @@ def test_wrong_setting_gives_one_error(
         assert expected in log.splitlines()[-1]
         assert "Traceback" not in log
         assert "hunter2" not in log
+
+
+def test_compaction_runs_no_task_to_list_a_file(store: Store, tmp_path: Path) -> None:
+    storage, rows = f"{STORAGE}/listed", [minute(TOPIC, 0, number, 1.0) for number in range(100)]
+    files, path = resolve_location(f"{storage}/{HISTORY}")
+    for written in record(tmp_path, *([row] for row in rows)).glob("*/*.parquet"):
+        with files.open_output_stream(f"{path}/day={DAY}/{written.name}") as target:
+            target.write(written.read_bytes())
+
+    argv = [sys.executable, "-m", "spark.batch.compact", f"--directory={tmp_path}"]
+    subprocess.run(argv, env=os.environ | {STORAGE_SETTING: storage}, timeout=WAIT_SECONDS, check=True)
+
+    status = json.loads((tmp_path / "compact.json").read_text())
+    assert (status["result"]["files"], status["tasks"]) == (100, {"done": 1, "total": 1})
+    assert open_dataset(f"{storage}/{HISTORY}").count_rows() == 100
 
 
 def test_archive_has_each_message_once_after_a_kill(

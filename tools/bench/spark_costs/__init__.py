@@ -1,0 +1,1 @@
+"""The inputs and measurements of the scenarios `spark` and `spark-large`."""
