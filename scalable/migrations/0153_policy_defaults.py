@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0151_audit_transactions")]
+    dependencies = [("scalable", "0152_recorded_usage")]
     operations = [
         migrations.CreateModel(
             "PolicyDefaults",
