@@ -90,7 +90,7 @@ def test_new_server_default_does_not_change_the_past(rest, settings):
     def restart_worker(**defaults):
         settings.SCALABLE_POLICY_DEFAULTS = defaults
         policy_history.record_defaults.cache_clear()
-        jobs.autoscale_tick.apply().get()
+        jobs.autoscale_tick()
 
     rest.call("PUT", ORDERS)
     restart_worker(splitMsgRateInThreshold=2_000)
