@@ -367,14 +367,15 @@ def stage_counts(
         if job is None:
             continue
 
-        # A stage that has not started may yet be skipped.
-        infos = filter(None, map(tracker.getStageInfo, job.stageIds))
-        started = [stage for stage in infos if stage.numCompletedTasks or stage.numActiveTasks]
+        # A stage that has not started may yet be skipped, unless it is the job's last.
+        infos = list(filter(None, map(tracker.getStageInfo, sorted(job.stageIds))))
+        counted = [stage for stage in infos[:-1] if stage.numCompletedTasks or stage.numActiveTasks]
+        counted += infos[-1:]
         if job.status == "SUCCEEDED":
-            finished_jobs[job_id] = [stage.numTasks for stage in started]
+            finished_jobs[job_id] = [stage.numTasks for stage in counted]
         else:
             # Spark counts a task twice if it reruns it after losing an executor.
-            stages += [(min(stage.numCompletedTasks, stage.numTasks), stage.numTasks) for stage in started]
+            stages += [(min(stage.numCompletedTasks, stage.numTasks), stage.numTasks) for stage in counted]
     stages += [(tasks, tasks) for counts in finished_jobs.values() for tasks in counts]
 
     return {
