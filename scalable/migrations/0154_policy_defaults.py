@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0152_recorded_usage")]
+    dependencies = [("scalable", "0153_queue_jobs")]
     operations = [
         migrations.CreateModel(
             "PolicyDefaults",
