@@ -178,7 +178,10 @@ export function settingFields({ type, field, levels, choices, unlimited, example
 
   if (type === "switch") return [modeField(SWITCH_STATES, text)];
   if (type === "fields")
-    return [modeField({ custom: "Show these fields", none: "Show none" }, "custom"), entriesField(field, value)];
+    return [
+      modeField({ custom: "Show these fields", none: "Show none" }, "custom"),
+      entriesField(field, value),
+    ];
   if (choices) return [modeField(choices, value === null ? "inherit" : value)];
 
   function parse(typed) {

@@ -305,7 +305,8 @@ export const topicActions = {
       description:
         "This deletes the topics with all their messages, subscriptions and grants. You cannot undo this.",
       fields: [forceField("Disconnect their producers and consumers")],
-      disabledReason: (topics) => (topics.every(lacksAdmin) ? deniedReason("admin", fullName(topics[0])) : null),
+      disabledReason: (topics) =>
+        topics.every(lacksAdmin) ? deniedReason("admin", fullName(topics[0])) : null,
       skipReason: (topic) => lacksAdmin(topic) && "no admin permission",
       previewRow: async (topic) => ({ note: await describeDeletion(fullName(topic)).catch(describeUnknown) }),
       request: (topic, query) => ({

@@ -177,7 +177,9 @@ export function openRemove(rule) {
     if (!values.bothWays) return null;
     const previewed = await previewRules(request(values));
     peerSnapshot = previewed.peerSnapshot;
-    return describePeerChanges(previewed).map((description) => h("p", {}, `${format.capitalize(description)}.`));
+    return describePeerChanges(previewed).map((description) =>
+      h("p", {}, `${format.capitalize(description)}.`),
+    );
   }
 
   actionDialog({

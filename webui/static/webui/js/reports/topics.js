@@ -153,7 +153,8 @@ function topicFacts(topic) {
       "Peak rate": format.rate(topic.peakRate),
       "Splits at": describeThreshold(topic),
       Segments: between(format.number(topic.fewestSegments), format.number(topic.mostSegments)),
-      "Busiest segment": topic.peakLoad === null ? "Unknown" : `Up to ${format.percent(topic.peakLoad)} of its threshold`,
+      "Busiest segment":
+        topic.peakLoad === null ? "Unknown" : `Up to ${format.percent(topic.peakLoad)} of its threshold`,
       Imbalance: topic.skew ? `${format.number(topic.skew)}× the mean` : "Not measured",
       "Time with traffic": formatMinutes(topic.minutes),
       "Time overloaded": formatMinutes(topic.overloadedMinutes),

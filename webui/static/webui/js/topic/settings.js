@@ -76,7 +76,9 @@ function openProperties(current) {
         ...editor,
       },
     ],
-    changes: ({ properties }) => [{ target: topic.name, setting: "properties", old: current, new: properties }],
+    changes: ({ properties }) => [
+      { target: topic.name, setting: "properties", old: current, new: properties },
+    ],
     seen: current,
     cli: ({ properties }) => [
       "topics",

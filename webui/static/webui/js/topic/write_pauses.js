@@ -1,23 +1,8 @@
 /** Pause the writes to a topic: the dialog, and the banners below the topic's header. */
 
-import {
-  actionDialog,
-  api,
-  banner,
-  button,
-  h,
-  parseList,
-  poll,
-  render,
-  verbatim,
-} from "../kit/index.js";
+import { actionDialog, api, banner, button, h, parseList, poll, render, verbatim } from "../kit/index.js";
 import { describePause } from "../stats/subscriptions.js";
-import {
-  pauseEnd,
-  pauseFields,
-  pauseOptions,
-  reportPause,
-} from "../subscriptions/pause.js";
+import { pauseEnd, pauseFields, pauseOptions, reportPause } from "../subscriptions/pause.js";
 import { warningBanners } from "../subscriptions/pause_warnings.js";
 import { describeWrites, EVERYBODY, resumeWritesButton } from "./resume_writes.js";
 
