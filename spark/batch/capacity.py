@@ -229,7 +229,7 @@ def _key(*parts: str | Column) -> Column:
 
 
 def _list_cluster_steps(steps: DataFrame) -> DataFrame:
-    kept = ["day", "start_ms", "busiest_node", "busiest_node_ratio"]
+    kept = ("day", "start_ms", "busiest_node", "busiest_node_ratio")
     values = steps.unpivot(kept, list(CLUSTER_KINDS), "key", "value").where(sf.col("value").isNotNull())
     busiest = sf.when(sf.col("key") == "node_cpu", sf.struct("busiest_node_ratio", "busiest_node"))
     return values.select("key", "day", sf.col("start_ms").alias("step"), "value", busiest.alias("busiest"))

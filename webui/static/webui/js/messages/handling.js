@@ -26,7 +26,7 @@ export function describeHandled(message) {
   return state && `This dead letter was ${state}, so no redrive publishes it again.`;
 }
 
-/** Say why a request has left some of these dead letters alone. @param {Api.MessageId[]} letters */
+/** Say why a request has left some of these dead letters alone. @param {Api.MessageId[]} letters @param {number} skipped */
 export function describeSkipped(letters, skipped) {
   const known = letters.map((letter) => states.get(messageId(letter))).filter(Boolean);
   const isExplained = known.length === skipped && new Set(known).size === 1;

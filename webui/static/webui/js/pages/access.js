@@ -81,6 +81,10 @@ function showGrants(element) {
     label: "Grants",
     key: ({ role, scope }) => `${role}/${scope}`,
     dependsOn: ["search"],
+    async load(query) {
+      const page = await api.get("grants", { search: params.get("search"), ...query });
+      return { ...page, rows: page.grants };
+    },
     /** @type {import("../kit/table.js").Column<Api.RoleGrant>[]} */
     columns: [
       { label: "Role", cell: ({ role }) => h("b", {}, role) },
@@ -89,10 +93,6 @@ function showGrants(element) {
       { label: "Permissions", cell: ({ actions }) => actionPills(actions) },
       { label: "Actions", numeric: true, cell: grantButtons },
     ],
-    async load(query) {
-      const page = await api.get("grants", { search: params.get("search"), ...query });
-      return { ...page, rows: page.grants };
-    },
     onShow: ({ tenantAdmins = [] }) => render(notice, tenantAdminsNotice(tenantAdmins)),
     empty: () =>
       emptyState({

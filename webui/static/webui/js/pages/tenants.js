@@ -148,7 +148,7 @@ function showAdminRoles(tenant) {
 
 /** A link can name a tenant that has been deleted. */
 async function showIfFound(tenant) {
-  const error = await api.get(api.path("namespaces", tenant), { limit: 1 }).then(
+  const error = await api.get(api.path("namespaces", tenant)).then(
     () => null,
     (failure) => failure,
   );

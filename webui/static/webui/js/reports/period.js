@@ -163,7 +163,7 @@ export function mountPeriod() {
         label: "Period",
         options: PERIODS,
         value: period,
-        onchange: (value) => params.set({ period: value }),
+        onchange: (/** @type {string} */ value) => params.set({ period: value }),
       }),
     );
     render(
@@ -172,7 +172,7 @@ export function mountPeriod() {
         label: "Group the period by",
         options: GROUPINGS,
         value: grouping,
-        onchange: (value) => params.set({ "period-by": value }),
+        onchange: (/** @type {string} */ value) => params.set({ "period-by": value }),
       }),
     );
   }
