@@ -170,7 +170,8 @@ def _list_sorted(value: Column, *, where: Column) -> Column:
 def _add_up(days: Sequence[date]) -> Column:
     """Aggregate a topic's days into a `Usage`. A sum of no days is null, and so is left out of the JSON."""
     day = sf.col("day")
-    totals = [sf.sum(sf.when(day.isin(days), sf.col(name))).alias(name) for name in _TOTALS]
+    is_included = day.isin(days)  # Built once, because each date takes several calls to the JVM.
+    totals = [sf.sum(sf.when(is_included, sf.col(name))).alias(name) for name in _TOTALS]
     last_size = sf.sum(sf.when(day.isin(days[-1:]), sf.col("storage_bytes")))
     return sf.struct(*totals, last_size.alias("storage_bytes"))
 

@@ -48,5 +48,7 @@ def test_documented_job_commands_store_the_reports(
         assert recommendation["changes"] == {"enabled": True}
         (usage,) = admin.list_usage("acme/billing")
         assert usage["week"]["segmentHours"] == 2 * 24 * 7
+        period = admin.get_period_report(str(DAY), "acme/billing")
+        assert (period["total"]["segmentHours"], period["daysLackingLoad"]) == (2 * 24, [])
 
         wait_until(lambda: admin.get_job(compaction["jobId"])["endedAtMs"] is not None, "the job to end")
