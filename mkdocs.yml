@@ -59,6 +59,7 @@ nav:
           - how-to/compose.md
           - how-to/kubernetes.md
           - how-to/access-control.md
+          - how-to/personal-data.md
           - how-to/single-sign-on.md
           - how-to/audit.md
           - how-to/problems.md

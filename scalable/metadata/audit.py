@@ -327,11 +327,19 @@ def lock_reads(actor: str, name: TopicName) -> None:
 
 
 def find_last_read(
-    actor: str, name: TopicName, incarnation: int, *, since: datetime, until: datetime
+    actor: str,
+    name: TopicName,
+    incarnation: int,
+    *,
+    since: datetime,
+    until: datetime,
+    ignored_operation: str | None = None,
 ) -> datetime | None:
     """Return the time of the actor's last event for reading the topic, if it has one in this period."""
     events = _select_reads(name, incarnation).filter(actor=actor[:MAX_ACTOR_CHARACTERS])
     in_period = events.filter(at__gt=since, at__lte=until)
+    if ignored_operation:
+        in_period = in_period.exclude(after__contains={"operation": ignored_operation})
     return in_period.order_by("-at").values_list("at", flat=True).first()
 
 

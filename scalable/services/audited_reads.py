@@ -29,6 +29,8 @@ PERIOD = timedelta(hours=1)
 LISTED_PERIOD = timedelta(days=30)
 MAX_REMEMBERED = 50_000
 CONSUME_OPERATION = "consume"
+MASKED_OPERATION = "inspectMessages"
+"""Its event does not stand for a later read of whole messages."""
 STORE_SECONDS = 1.0
 
 
@@ -48,16 +50,16 @@ class RecordedReads:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._covered_until: LRUCache[tuple[str, int], float] = LRUCache(MAX_REMEMBERED)
+        self._covered_until: LRUCache[tuple[str, int, bool], float] = LRUCache(MAX_REMEMBERED)
 
-    def covers(self, actor: str, incarnation: int) -> bool:
+    def covers(self, actor: str, incarnation: int, *, is_masked: bool = False) -> bool:
         with self._lock:
-            covered_until = self._covered_until.get((actor, incarnation))
+            covered_until = self._covered_until.get((actor, incarnation, is_masked))
         return covered_until is not None and monotonic() < covered_until
 
-    def add(self, actor: str, incarnation: int, *, remaining: timedelta) -> None:
+    def add(self, actor: str, incarnation: int, *, remaining: timedelta, is_masked: bool = False) -> None:
         with self._lock:
-            self._covered_until[actor, incarnation] = monotonic() + remaining.total_seconds()
+            self._covered_until[actor, incarnation, is_masked] = monotonic() + remaining.total_seconds()
 
     def clear(self) -> None:
         with self._lock:
@@ -81,13 +83,21 @@ def _record(
     reader: Reader, name: TopicName, incarnation: int, *, operation: str, request_id: str = ""
 ) -> None:
     actor = reader.actor
-    if recorded.covers(actor, incarnation):
+    is_masked = operation == MASKED_OPERATION
+    if recorded.covers(actor, incarnation, is_masked=is_masked):
         return
 
     with transaction.atomic():
         audit_metadata.lock_reads(actor, name)
         now = database_now()
-        recorded_at = audit_metadata.find_last_read(actor, name, incarnation, since=now - PERIOD, until=now)
+        recorded_at = audit_metadata.find_last_read(
+            actor,
+            name,
+            incarnation,
+            since=now - PERIOD,
+            until=now,
+            ignored_operation=None if is_masked else MASKED_OPERATION,
+        )
 
         if recorded_at is None:
             recorded_at = now
@@ -103,7 +113,7 @@ def _record(
                 token_id=reader.token_id,
             )
 
-    recorded.add(actor, incarnation, remaining=recorded_at + PERIOD - now)
+    recorded.add(actor, incarnation, remaining=recorded_at + PERIOD - now, is_masked=is_masked)
 
 
 class NotedDeliveries:

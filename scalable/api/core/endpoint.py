@@ -131,7 +131,7 @@ class Endpoint:
     @property
     def reads_messages(self) -> bool:
         """Whether a response can reveal the keys, values or properties of its topic's messages."""
-        return self.method == "GET" and self.permission is Permission.READ
+        return self.method == "GET" and self.permission in {Permission.READ, Permission.INSPECT}
 
     def changes(self, query: Query | None = None) -> bool:
         """Return whether a request changes user data. Previews and load reports do not."""

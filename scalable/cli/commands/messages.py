@@ -42,6 +42,7 @@ from scalable.cli.params import (
 from scalable.cli.streams import get_file_mode
 from scalable.cli.terminal import escaping
 from scalable.client import Admin
+from scalable.domain.errors import Forbidden
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 from scalable.wire.files.exports import CSV_COLUMNS
@@ -53,6 +54,8 @@ from scalable.wire.spreadsheets import defuse
 
 WHOLE_VALUE_BYTES = MAX_UNCOMPRESSED_BYTES
 POLL_INTERVAL_SECONDS = 0.5
+VALUE_OPTIONS = ("decode", "max_value_bytes")
+HIDDEN = "(hidden)"
 SKIPPED_WARNING = "Messages may be missing, because they are corrupt or were deleted during the scan."
 HELD_BACK_WARNING = "An open transaction hides its own messages and those that were stored after them."
 UNDECODED_WARNING = (
@@ -61,7 +64,7 @@ UNDECODED_WARNING = (
 
 
 class MessageReader:
-    """Reads the pages of `fetch`, which is `Admin.browse_messages` with the topic and filters bound."""
+    """Reads the pages of `fetch`, which is bound to a topic and its filters."""
 
     def __init__(self, fetch: Callable[..., rest.MessagePage], *, warn: Callable[[str], None]) -> None:
         self._fetch = fetch
@@ -91,6 +94,28 @@ class MessageReader:
                 time.sleep(POLL_INTERVAL_SECONDS)
 
 
+def _bind_fetch(admin: Admin, topic: TopicName, *, masked: bool, **filters: Any) -> Callable[..., Any]:
+    """Return the function that reads a page of whole or masked messages."""
+    if masked:
+        positions = [filters.pop(name, None) for name in ("segment_id", "offset", "reason")]
+        if positions[0] is not None or any(positions):
+            raise click.UsageError("--segment-id, --offset and --reason need whole messages. Omit --masked.")
+
+    def fetch(**paging: Any) -> rest.MessagePage | rest.MaskedPage:
+        options = filters | paging
+        if masked:  # The visible fields are always decoded and complete.
+            options = {name: value for name, value in options.items() if name not in VALUE_OPTIONS}
+            return admin.inspect_messages(topic, **options)
+
+        try:
+            return admin.browse_messages(topic, **options)
+        except Forbidden as error:
+            error.hint += " With the inspect permission, pass --masked."
+            raise
+
+    return fetch
+
+
 def _find_warnings(page: Mapping[str, Any]) -> list[str]:
     warnings = {"skipped": SKIPPED_WARNING, "undecoded": UNDECODED_WARNING, "heldBack": HELD_BACK_WARNING}
     return [warning for name, warning in warnings.items() if page.get(name)]
@@ -103,6 +128,9 @@ def locate_in_segment(message: Mapping[str, Any]) -> object:
 
 def format_message(message: Mapping[str, Any]) -> str:
     """Format a message's JSON form as tab-separated position, key and value."""
+    if "id" in message:
+        return f"{message['id']}\t{message.get('key', HIDDEN) or '-'}\t{message['value']}"
+
     text = message["value"] if "value" in message else f"base64:{message['valueBase64']}"
     if message.get("encrypted"):
         text = f"(encrypted) {text}"
@@ -164,6 +192,7 @@ def _filter_options(command: Callable[..., None]) -> Callable[..., None]:
         _conditions_option("--field", "fields", purpose="Select by JSON field, such as id=7 or 'total>100'."),
         _conditions_option("-p", "--property", "properties", purpose="Select by property, in the same way."),
         click.option("--reason", help='Select dead letters by a reason from "messages reasons".'),
+        click.option("--masked", is_flag=True, help="See only the visible fields, which needs only inspect."),
     )
     for option in reversed(options):
         command = option(command)
@@ -187,7 +216,7 @@ def browse(
     invocation: Invocation, admin: Admin, /, topic: TopicName, newest_first: bool, count: int, **options: Any
 ) -> None:
     """Print retained messages, oldest first."""
-    reader = MessageReader(partial(admin.browse_messages, topic, **options), warn=invocation.output.warn)
+    reader = MessageReader(_bind_fetch(admin, topic, **options), warn=invocation.output.warn)
     browsed = reader.read(order="newest" if newest_first else "oldest", count=min(count, MAX_PAGE_SIZE))
     _print(invocation, islice(browsed, count))
 
@@ -211,7 +240,7 @@ def tail(
     invocation: Invocation, admin: Admin, /, topic: TopicName, count: int, idle: float | None, **options: Any
 ) -> None:
     """Print the last messages, and then new ones as they arrive."""
-    reader = MessageReader(partial(admin.browse_messages, topic, **options), warn=invocation.output.warn)
+    reader = MessageReader(_bind_fetch(admin, topic, **options), warn=invocation.output.warn)
 
     size = max(count, 1)  # The first page is always needed, for its tail cursor.
     newest_first = list(islice(reader.read(order="newest", count=size), size))
@@ -248,7 +277,7 @@ def search(
 
     If the search stops at --count, at Ctrl-C or at an error, it prints how to continue.
     """
-    fetch = partial(admin.browse_messages, topic, order="oldest" if oldest_first else "newest", **options)
+    fetch = _bind_fetch(admin, topic, order="oldest" if oldest_first else "newest", **options)
     matches = 0
     scanned = 0
     has_more = True
@@ -494,13 +523,13 @@ def export(
     """
     if filters["until_ms"] is None:
         # Set an end, or a busy topic would never finish. The local clock may be behind the server's.
-        newest = admin.browse_messages(topic, order="newest", count=1)["messages"]
+        newest = _bind_fetch(admin, topic, masked=filters["masked"])(order="newest", count=1)["messages"]
         stored_times_ms = [message["storedAtMs"] for message in newest]
         now_ms = time.time_ns() // 1_000_000
         filters["until_ms"] = max([now_ms, *stored_times_ms]) + 1
 
     warnings: set[str] = set()
-    reader = MessageReader(partial(admin.browse_messages, topic, **filters), warn=warnings.add)
+    reader = MessageReader(_bind_fetch(admin, topic, **filters), warn=warnings.add)
 
     def read(**options: Any) -> Iterator[rest.BrowsedMessage]:
         browsed = reader.read(max_value_bytes=WHOLE_VALUE_BYTES, **options)
@@ -508,10 +537,13 @@ def export(
 
     output = private_file(path) if path and path != "-" else nullcontext(escaping(sys.stdout))
     with output as file:
-        if file_format == "csv":
-            # Excel needs the byte order mark to read a file as UTF-8. A program on a pipe does not expect it.
-            if stat.S_ISREG(get_file_mode(file)):
-                file.write("\ufeff")
+        # Excel needs the byte order mark to read a file as UTF-8. A program on a pipe does not expect it.
+        if file_format == "csv" and stat.S_ISREG(get_file_mode(file)):
+            file.write("\ufeff")
+
+        if filters["masked"]:
+            exported = _write_masked(file, read(count=MAX_BROWSED_MESSAGES), file_format)
+        elif file_format == "csv":
             decoded = read(count=MAX_PAGE_SIZE, decode=True)
             exported = _write_csv(file, _report_undecoded(decoded, invocation.output.warn, warnings))
         else:
@@ -580,6 +612,24 @@ def _write_json_lines(
                 fields["schemaHistory"] = history
 
         file.write(_to_ascii_json(fields) + "\n")
+    return count
+
+
+def _write_masked(file: IO[str], messages: Iterable[Mapping[str, Any]], file_format: str) -> int:
+    writer = csv.writer(file, quoting=csv.QUOTE_ALL)
+    if file_format == "csv":
+        writer.writerow(("id", "storedAt", "key", "value", "properties"))
+
+    count = 0
+    for message in messages:
+        count += 1
+        if file_format == "csv":
+            stored_at = datetime.fromtimestamp(message["storedAtMs"] / 1000, UTC).isoformat()
+            properties = json.dumps(message["properties"], ensure_ascii=False)
+            cells = message["id"], stored_at, message.get("key", HIDDEN) or "", message["value"], properties
+            writer.writerow(map(defuse, cells))
+        else:
+            file.write(_to_ascii_json(message) + "\n")
     return count
 
 

@@ -196,6 +196,7 @@ class AsyncAdmin:
     resend_message = _to_async(Admin.resend_message)
     publish_messages = _to_async(Admin.publish_messages)
     browse_messages = _to_async(Admin.browse_messages)
+    inspect_messages = _to_async(Admin.inspect_messages)
     trace_key = _to_async(Admin.trace_key)
     count_failure_reasons = _to_async(Admin.count_failure_reasons)
     discard_dead_letters = _to_async(Admin.discard_dead_letters)

@@ -130,6 +130,49 @@ class MessageAdmin(RestClient):
         params = {name: value for name, value in options.items() if value is not None}
         return cast("rest.MessagePage", self._object("GET", topic_path(topic, "messages"), params=params))
 
+    def inspect_messages(
+        self,
+        topic: TopicName | str,
+        *,
+        message_id: str | None = None,
+        key: str | None = None,
+        since_ms: int | None = None,
+        until_ms: int | None = None,
+        text: str | None = None,
+        fields: Mapping[str, str] | Sequence[str] | None = None,
+        properties: Mapping[str, str] | Sequence[str] | None = None,
+        order: Literal["oldest", "newest"] = "oldest",
+        cursor: str | None = None,
+        count: int = 100,
+        preview_fields: Sequence[str] | None = None,
+    ) -> rest.MaskedPage:
+        """Like `browse_messages`, but see only the topic's `visibleFields`. Needs only `inspect`.
+
+        `message_id` selects the message with this `id`. An administrator can pass `preview_fields` to try
+        these entries in place of the setting.
+
+        Raises:
+            InvalidParameter: A filter names a hidden field, or the id or the cursor is invalid.
+        """
+        options = {
+            "id": message_id,
+            "key": key,
+            "sinceMs": since_ms,
+            "untilMs": until_ms,
+            "text": text,
+            "field": _list_conditions(fields or ()),
+            "property": _list_conditions(properties or ()),
+            "order": order,
+            "cursor": cursor,
+            "count": count,
+        }
+        if preview_fields is not None:
+            options.update(preview="true", visibleFields=",".join(preview_fields))
+
+        params = {name: value for name, value in options.items() if value is not None}
+        page = self._object("GET", topic_path(topic, "maskedMessages"), params=params)
+        return cast("rest.MaskedPage", page)
+
     def count_failure_reasons(
         self, topic: TopicName | str, *, cursor: str | None = None
     ) -> rest.FailureReasonPage:

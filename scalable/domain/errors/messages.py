@@ -140,6 +140,13 @@ class ProducerFenced(Conflict):
     problem: str
 
 
+class MaskedReadFailed(Conflict):
+    code = "masked_read_failed"
+    message_template = "The messages cannot be read ({cause})."
+    hint_template = "Start again without a cursor. If that fails too, ask someone with the read permission."
+    cause: str
+
+
 class TopicLeased(Conflict):
     code = "topic_leased"
     message_template = "Another producer has exclusive access to the topic."

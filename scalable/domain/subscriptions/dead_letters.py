@@ -116,6 +116,11 @@ def possible_sources(topic: TopicName) -> list[TopicName]:
     return [TopicName(topic.tenant, topic.namespace, name) for name in names if name not in {"", ".", ".."}]
 
 
+def states_origin(properties: Mapping[str, str]) -> bool:
+    """Return whether a message claims to have failed on a topic, even if that name is invalid."""
+    return ORIGINAL_TOPIC in properties or PULSAR_TOPIC in properties
+
+
 def original_topic(properties: Mapping[str, str]) -> TopicName | None:
     """Return the topic on which a dead letter of the SDK or of a Pulsar client says that it failed."""
     # The dead letters of a migrated topic still name its partitions.

@@ -192,14 +192,14 @@ def browse(
     # Read the layout first, so that the end offset of every sealed segment is final.
     topic = topics.read(name)
     stores = get_storage().segment_stats(incarnation=topic.incarnation)
-    retained, growing = _read_stored(topic, stores) if uncommitted else _read_visible(topic, stores, filters)
-    selected = _select(topic, filters, retained)
+    retained, growing = _read_stored(topic, stores) if uncommitted else read_visible(topic, stores, filters)
+    selected = select_offsets(topic, filters, retained)
 
-    page = _Page(topic, filters, search, growing, selected, backward, uncommitted, visit)
+    page = PageScan(topic, filters, search, growing, selected, backward, uncommitted, visit)
     page.reads_ahead = read_ahead or filters.key is not None or bool(search)
     tail_offsets = {segment_id: range(span.stop, span.stop) for segment_id, span in selected.items()}
     if cursor is not None:
-        page.resume(cursor, retained)
+        page.resume_at(BrowseCursor.decode(cursor), cursor, retained)
     remaining_before = page.remaining
 
     writers = WriterSchemas(name, subject)
@@ -212,8 +212,10 @@ def browse(
 
     return MessagePage(
         messages=page.messages,
-        cursor=page.cursor(),
-        tail_cursor=_Page(topic, filters, search, growing, tail_offsets, backward=False).cursor(),
+        cursor=page.position().encode(),
+        tail_cursor=PageScan(topic, filters, search, growing, tail_offsets, backward=False)
+        .position()
+        .encode(),
         skipped=page.skipped,
         scanned=remaining_before - page.remaining,
         remaining=page.remaining,
@@ -222,7 +224,7 @@ def browse(
     )
 
 
-def _read_visible(
+def read_visible(
     topic: TopicRecord, stores: Mapping[int, SegmentStats], filters: Filters
 ) -> tuple[dict[int, range], set[int]]:
     """Return the readable offsets by segment id, and the segments in which more can become readable.
@@ -250,12 +252,12 @@ def _read_visible(
 
 
 def _read_stored(topic: TopicRecord, stores: Mapping[int, SegmentStats]) -> tuple[dict[int, range], set[int]]:
-    """Like `_read_visible`, as if all transactions had committed."""
+    """Like `read_visible`, as if all transactions had committed."""
     stored = {segment_id: range(stats.first_offset, stats.end_offset) for segment_id, stats in stores.items()}
     return stored, {segment.segment_id for segment in topic.layout.active}
 
 
-def _select(topic: TopicRecord, filters: Filters, retained: Mapping[int, range]) -> dict[int, range]:
+def select_offsets(topic: TopicRecord, filters: Filters, retained: Mapping[int, range]) -> dict[int, range]:
     """Return the offsets that can match the filters, by segment id."""
     since_offsets = _find_offsets_at(topic, filters.since_ms)
     until_offsets = _find_offsets_at(topic, filters.until_ms)
@@ -279,7 +281,7 @@ def _find_offsets_at(topic: TopicRecord, time_ms: int | None) -> Mapping[int, in
 
 
 @dataclass(slots=True)
-class _Page:
+class PageScan:
     """The state of one request. Each range in `unread` shrinks from the side that is being read.
 
     `growing` has the ids of the segments in which more messages can become readable.
@@ -310,7 +312,7 @@ class _Page:
     def checksum(self) -> int:
         return checksum_filters(self.filters, self.search)
 
-    def cursor(self) -> str:
+    def position(self) -> BrowseCursor:
         topic = self.topic
         positions = {
             segment_id: self._position(segment_id)
@@ -319,11 +321,10 @@ class _Page:
         }
         return BrowseCursor(
             current_timeline(), topic.incarnation, topic.epoch, self.checksum, self.backward, positions
-        ).encode()
+        )
 
-    def resume(self, text: str, retained: Mapping[int, range]) -> None:
+    def resume_at(self, cursor: BrowseCursor, text: str, retained: Mapping[int, range]) -> None:
         """Continue at a cursor from an earlier response."""
-        cursor = BrowseCursor.decode(text)
         self._check_cursor(cursor, text, retained)
 
         self.backward = cursor.backward
@@ -361,11 +362,7 @@ class _Page:
     def run(self, count: int, match: MatchBatch, budget: Scan) -> None:
         """Add matching messages until the page is full, the budget is spent or nothing is left."""
         for batch_count, batch in enumerate(self._merge(), start=1):
-            span = self.unread[batch.segment_id]
-            offsets = range(max(span.start, batch.base_offset), min(span.stop, batch.end_offset))
-            if not self.backward and offsets.start > span.start:  # The offsets before it were deleted.
-                self.skipped = True
-
+            offsets = self._enter(batch)
             if stored := self._read(batch, budget):
                 ordered_offsets = offsets[::-1] if self.backward else offsets
                 matches = self._find(stored.payload, batch, ordered_offsets, count, match)
@@ -378,6 +375,17 @@ class _Page:
             self._advance(batch.segment_id, offsets.start if self.backward else offsets.stop)
             if batch_count >= MAX_SCAN_BATCHES or budget.is_spent:
                 return
+
+    def _enter(self, batch: BatchSummary) -> range:
+        """Return the unread offsets of the next batch."""
+        span = self.unread[batch.segment_id]
+        offsets = range(max(span.start, batch.base_offset), min(span.stop, batch.end_offset))
+        if not self.backward and offsets.start > span.start:  # The offsets before it were deleted.
+            self.skipped = True
+        return offsets
+
+    def _rank(self, batch: BatchSummary) -> int:
+        return batch.stored_at_us
 
     def _position(self, segment_id: int) -> int:
         span = self.unread[segment_id]
@@ -412,8 +420,8 @@ class _Page:
             if batch is None:
                 lineage.done(segment_id)
             else:
-                sort_key = -batch.stored_at_us if self.backward else batch.stored_at_us
-                heapq.heappush(heads, (sort_key, batch))
+                rank = self._rank(batch)
+                heapq.heappush(heads, (-rank if self.backward else rank, batch))
 
         while lineage.is_active():
             ready_ids = lineage.get_ready()

@@ -143,7 +143,7 @@ class RecordMatcher:
             return None
 
         decoded, problem = self._decode(record, schema_key(record, attributes, stored_at_ms))
-        value = _read_text(record.value) if decoded is None else decoded.removeprefix("\ufeff")
+        value = read_text(record.value) if decoded is None else decoded.removeprefix("\ufeff")
         if value is None or _BINARY_CHARACTER.search(value, 0, SNIFFED_CHARACTERS):
             # An unknown encoding hides the fields, but a text may still occur in it.
             legible = value or record.value.decode(errors="replace")
@@ -205,7 +205,7 @@ class Matcher:
         return self._match(records, attributes, stored_at_ms, offsets, count, seconds, base_offset)
 
 
-def _read_text(value: bytes) -> str | None:
+def read_text(value: bytes) -> str | None:
     """Decode UTF-8, or the encoding that a byte order mark names. Return None for any other bytes."""
     try:
         return value.decode().removeprefix("\ufeff")

@@ -31,6 +31,7 @@ from scalable.services.messages.decoder import (
     TEXT_SCHEMAS,
     TOO_COSTLY,
     DecodedValue,
+    Original,
     ReadSchema,
     SchemaKey,
     ValueDecoder,
@@ -109,15 +110,20 @@ class WriterSchemas:
         if original.version is not None:
             return original.topic, original.version
 
-        # Comparing checksums needs the read permission, because it would confirm a guess of the value.
-        if original.position and self._find_origin(original.topic, Permission.READ):
-            version, checksums = self._read_batch(incarnation, *original.position)
-            if original.checksum in checksums and version is not None:
-                return original.topic, version
-
+        if (version := self._find_stored_version(original)) is not None:
+            return original.topic, version
         if own_version is not None:
             return self._name, own_version
         return original.topic, find_version_at(incarnation, original.stored_at_ms)
+
+    def _find_stored_version(self, original: Original) -> int | None:
+        """Return the schema version of a dead letter's original, if that is still stored."""
+        # Comparing checksums needs the read permission, because it would confirm a guess of the value.
+        if original.position and (incarnation := self._find_origin(original.topic, Permission.READ)):
+            version, checksums = self._read_batch(incarnation, *original.position)
+            if original.checksum in checksums:
+                return version
+        return None
 
     def _authorize(self, topic: TopicName, permission: Permission) -> int | None:
         """Return the incarnation of an original topic, if it may be used and has ever had a schema."""

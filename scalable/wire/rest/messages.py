@@ -80,6 +80,40 @@ class MessagePage(TypedDict):
     undecoded: int
 
 
+class MaskedMessage(TypedDict):
+    """The visible parts of a message. `key` is absent if it is hidden.
+
+    `value` is JSON text. It is `{}` if no field is visible, and also if the value cannot be decoded.
+    `storedAtMs` is rounded down to the second.
+    """
+
+    id: str
+    storedAtMs: int
+    key: NotRequired[str | None]
+    value: str
+    properties: dict[str, str]
+
+
+class MaskedPage(TypedDict):
+    """Like `MessagePage`. The messages of one second are sorted by their visible parts.
+
+    No message shows more than `visibleFields`. A caller with the read permission who asks for an `id` also
+    gets that message's `position`.
+    """
+
+    messages: list[MaskedMessage]
+    visibleFields: list[str]
+    cursor: str
+    tailCursor: str
+    hasMore: bool
+    skipped: bool
+    scanned: int
+    remaining: int
+    undecoded: int
+    heldBack: int
+    position: NotRequired[MessageId]
+
+
 class FailedMessage(MessageId):
     """A dead letter. `reason` is null if it has none."""
 

@@ -246,6 +246,18 @@ CALLS: dict[str, Call] = {
     "skipLostBatches": lambda admin: admin.skip_lost_batches(TOPIC),
     "skipCorruptBatch": lambda admin: admin.skip_corrupt_batch(TOPIC, 0, 1),
     "publishMessages": lambda admin: admin.publish_messages(TOPIC, [{"value": "a"}]),
+    "inspectMessages": lambda admin: admin.inspect_messages(
+        TOPIC,
+        message_id="a",
+        key="k",
+        since_ms=1,
+        until_ms=2,
+        text="t",
+        fields={"a": "b"},
+        properties=["c!=d"],
+        cursor="c",
+        preview_fields=["key"],
+    ),
     "browseMessages": lambda admin: admin.browse_messages(
         TOPIC,
         segment_id=0,

@@ -22,6 +22,7 @@ from scalable.storage.types import ReadRequest, ReadResult
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.growth import assert_flat, count_work
 from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.rest.masking import make_inspected, masked_path, move_new_batches, publish
 from tests.support.services.consumer_group import Group
 from tests.support.services.transactional_writes import abort
 from tests.support.services.transactions import begin, write
@@ -138,6 +139,20 @@ def test_read_looks_up_a_schema_version_once_for_all_its_messages() -> None:
     assert [each.schema_version for each in read(group, 1_000).batches[-4:]] == [0, 0, 1, 999]
     browsed = browse(name=group.topic.name, filters=Filters(), count=200).messages
     assert {each.header.attributes.schema_version for each in browsed} == {0, 1, 999}
+
+
+@pytest.mark.nightly
+def test_masked_page_ignores_older_messages() -> None:
+    for topic, seconds in (("young", 3), ("old", 60)):
+        make_inspected(topic, ["value.id"])
+        for second in range(seconds):
+            publish(topic, *({"value": {"id": number}} for number in range(20)))
+            move_new_batches(to_second=second)
+
+    def read_newest(topic: str) -> None:
+        assert len(Rest("support").json(masked_path(topic, order="newest", count=30))["messages"]) == 30
+
+    assert_flat(["young", "old"], read_newest, counts=["statements"])
 
 
 @pytest.mark.nightly

@@ -13,6 +13,7 @@ from websockets.sync.client import connect
 
 from launch.processes.process import ROOT
 from scalable.client import Admin
+from scalable.domain.errors import Forbidden
 from tests.support.upgrades import check_out_or_skip, empty_database, run_command, serve
 from tools.bench.last_release import COMMIT
 from tools.sandbox import token
@@ -42,6 +43,7 @@ ARGUMENTS = {
 NAMESPACE_ADMINS = {"admin", "tenant admin"}
 ADMINS = NAMESPACE_ADMINS | {"topic admin"}
 GAINS = {
+    "inspectMessages": ADMINS | {"read", "consume"},
     "listUnfinishedUploads": ADMINS | {"produce"},
 }
 """The roles that can do something new, by endpoint. The changelog must name each."""
@@ -70,6 +72,29 @@ def test_no_role_can_do_more_than_the_changelog_says(sandbox, tmp_path):
         "lost": subtract({name: roles for name, roles in before.items() if name not in REMOVED}, after),
     }
     assert not any(differences.values()), str(differences)
+
+
+def test_last_release_takes_inspect_for_lookup(sandbox, tmp_path):
+    release = check_out_or_skip(COMMIT, tmp_path / "release")
+    fields = {"target": TOPIC, "setting": "visibleFields", "new": ["key"]}
+
+    with empty_database(sandbox) as environment:
+        with serve(ROOT, sandbox, environment) as url, Admin(url, token("admin")) as admin:
+            restore_topic(admin)
+            admin.grant_on_topic(TOPIC, "support", ["inspect"])
+            assert admin.apply_changes([fields])["complete"]
+
+        with serve(release, sandbox, environment) as url:
+            with Admin(url, token("support")) as support:
+                assert [grant["permissions"] for grant in support.get_identity()["grants"]] == [["lookup"]]
+                with pytest.raises(Forbidden):
+                    support.browse_messages(TOPIC)
+            with Admin(url, token("admin")) as admin:
+                assert admin.list_topic_changes(TOPIC)
+                assert "inspect" not in str(admin.export_config(NAMESPACE))
+
+        with serve(ROOT, sandbox, environment) as url, Admin(url, token("support")) as support:
+            assert support.inspect_messages(TOPIC)["messages"][0]["key"] == MESSAGE_KEY
 
 
 def list_requests(code, environment):

@@ -171,6 +171,7 @@ EXPECTED_PERMISSIONS = {
     "listTopics": Permission.LOOKUP,
     "readBatches": Permission.READ,
     "browseMessages": Permission.READ,
+    "inspectMessages": Permission.INSPECT,
     "traceKey": Permission.READ,
     "getHotKeys": Permission.READ,
     "countFailureReasons": Permission.READ,

@@ -20,6 +20,7 @@ from tests.support.rest.client import NAMESPACE, Rest
 ORDERS = f"{NAMESPACE}/orders"
 READS = {
     "browseMessages": "messages?text=secret",
+    "inspectMessages": "maskedMessages",
     "countFailureReasons": "failureReasons",
     "traceKey": "trace?key=ada",
     "getHotKeys": "segments/0/hotKeys",

@@ -22,7 +22,7 @@ import {
 import { changeDialog } from "./changes.js";
 import { scopeLevel, scopePath } from "./scopes.js";
 import { showUsage } from "./usage.js";
-import { entriesField } from "./visible_fields.js";
+import { entriesField, maskingPreview } from "./visible_fields.js";
 
 export const UNLIMITED = -1;
 const SWITCH_STATES = { on: "On", off: "Off" };
@@ -134,6 +134,7 @@ export function openEditor(scope, setting, incarnation, { subscription, title = 
     changes: (values) => [
       { target: scope, subscription, setting: name, old: own, new: chosen(values), incarnation },
     ],
+    notes: (values) => setting.type === "fields" && maskingPreview(scope, chosen(values)),
     isUnchanged: (values) => chosen(values) === own || (own !== null && chosen(values) === text),
     submitsEarly: true,
     cli: (values) =>
@@ -179,7 +180,7 @@ export function settingFields({ type, field, levels, choices, unlimited, example
   if (type === "switch") return [modeField(SWITCH_STATES, text)];
   if (type === "fields")
     return [
-      modeField({ custom: "Show these fields", none: "Show none" }, "custom"),
+      modeField({ custom: "Show these fields", none: "Show none" }, own?.[0] === "none" ? "none" : "custom"),
       entriesField(field, value),
     ];
   if (choices) return [modeField(choices, value === null ? "inherit" : value)];

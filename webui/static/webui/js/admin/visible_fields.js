@@ -1,5 +1,9 @@
 /** The editor of the setting `visibleFields`. */
 
+import { api, banner, h, loadingState, render } from "../kit/index.js";
+import { describeMasked } from "../messages/masked.js";
+import { scopeLevel } from "./scopes.js";
+
 /** @param {string} name @param {?string[]} [entries] @returns {import("../kit/fields.js").Field} */
 export const entriesField = (name, entries) => ({
   name,
@@ -13,3 +17,51 @@ export const entriesField = (name, entries) => ({
   help: "One in each line: key, properties.NAME or value.PATH. A path passes through lists, and must end at a plain value.",
   errorCodes: ["invalid_parameter"],
 });
+
+/**
+ * Show the newest message as the server would mask it.
+ * @param {string} scope A topic or a namespace. @param {?string} entries Null inherits.
+ */
+export function maskingPreview(scope, entries) {
+  const content = h("div", { class: "stack" }, loadingState());
+  loadPreview(scope, entries).then(
+    (nodes) => render(content, nodes),
+    (error) => render(content, banner({ tone: "warning", title: "No preview", text: error.message })),
+  );
+  // A key that differs makes `render` insert this element, instead of patching the last preview.
+  return h(
+    "section",
+    { class: "stack", key: `preview of ${entries}` },
+    h("h3", {}, "What a role with the inspect permission sees"),
+    content,
+  );
+}
+
+/** @param {string} scope @param {?string} entries */
+async function loadPreview(scope, entries) {
+  const isTopic = scopeLevel(scope) === "topic";
+  const topic = isTopic ? scope : await findLargestTopic(scope);
+  const note = (text) => h("p", { class: "muted small" }, text);
+  if (!topic) return note("The namespace has no topic yet.");
+
+  const visibleFields = entries ?? (isTopic ? null : "none");
+  const query = { preview: true, visibleFields, order: "newest", count: 1 };
+  const page = await api.get(api.path("scalable", topic, "maskedMessages"), query);
+  if (page.messages.length === 0) return note(`${topic} has no message to show.`);
+
+  return [
+    note(`A recent message of ${topic}${isTopic ? "" : ", if that topic inherits the setting"}.`),
+    describeMasked(page.messages[0]),
+  ];
+}
+
+/** @param {string} namespace */
+async function findLargestTopic(namespace) {
+  const { topics } = await api.get("scalable-topics", {
+    namespace,
+    sort: "storage",
+    descending: true,
+    limit: 1,
+  });
+  return topics.length > 0 ? `${namespace}/${topics[0].name}` : null;
+}

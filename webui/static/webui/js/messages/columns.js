@@ -8,10 +8,12 @@
  * @property {?string} [text] Null for JSON's null, and absent if the message has no such field.
  * @property {boolean} [isNumber]
  * @property {string} [problem] Why the field is unknown.
+ * @property {boolean} [isHidden] Whether the server has masked it.
  */
 
 import { h, params, pill, toast } from "../kit/index.js";
 import { findNodes, nodeText, parseTree } from "./json_text.js";
+import { hiddenPill } from "./masked.js";
 import { isBinary, textPreview, visible } from "./values.js";
 
 export const REASON_PROPERTY = "failure-reason";
@@ -107,8 +109,18 @@ function parseUncached(message) {
   return tree ? { tree } : { problem: "The value is not valid JSON, or is nested too deeply." };
 }
 
-/** @param {Api.BrowsedMessage} message @param {string} column @returns {Cell} */
+/** @param {string[]} visibleFields @param {string} column */
+function isListed(visibleFields, column) {
+  if (isProperty(column)) return visibleFields.includes(`properties.${column.slice(1)}`);
+
+  const path = `value.${column.replace(/(^|\.)\\@/g, "$1@")}`;
+  return visibleFields.some((entry) => entry === path || entry.startsWith(`${path}.`));
+}
+
+/** @param {import("./masked.js").Listed} message @param {string} column @returns {Cell} */
 export function readCell(message, column) {
+  if (message.visibleFields && !isListed(message.visibleFields, column)) return { isHidden: true };
+
   if (isProperty(column)) {
     const name = columnName(column);
     return Object.hasOwn(message.properties, name) ? { text: message.properties[name] } : {};
@@ -127,7 +139,8 @@ export function readCell(message, column) {
 }
 
 /** @param {Cell} cell */
-export function showCell({ text, problem }, className = "message-field") {
+export function showCell({ text, problem, isHidden }, className = "message-field") {
+  if (isHidden) return hiddenPill();
   if (problem) return h("span", { title: problem }, pill("unknown", "warning"));
   if (text === undefined) return h("span", { class: "muted" }, "–");
 

@@ -1,6 +1,7 @@
-/** The dialog that shows one message. The `message` parameter holds its position, as "segment:offset". */
+/** The dialog that shows one message. The `message` parameter holds its position, as "segment:offset", or its masked id. */
 
 import {
+  api,
   banner,
   button,
   can,
@@ -22,10 +23,11 @@ import { topic } from "../topic/store.js";
 import { fieldColumn, parseValue, pinButton, propertyColumn, REASON_PROPERTY } from "./columns.js";
 import { describeHandled, handledPill } from "./handling.js";
 import { indentedParts, isJson } from "./json_text.js";
+import { describeMasked } from "./masked.js";
 import { nextBanner, selectNext } from "./next.js";
 import { openResend } from "./produce.js";
 import { findOrigin, openSelectedRedrive, statedOrigin } from "./redrive.js";
-import { readMessage } from "./requests.js";
+import { readMessage, whenAdmitted } from "./requests.js";
 import { hexDump, isBinary, messageId, textPreview, valueBytes, visible } from "./values.js";
 
 const MAX_SHOWN_BYTES = 64_000;
@@ -35,6 +37,9 @@ const MAX_PROPERTY_CHARACTERS = 2000;
 const MAX_PINNABLE_FIELDS = 1000;
 const MAX_EDITED_BYTES = 1_000_000;
 const MAX_DATE_MS = 8.64e15;
+const MASKED_ID = /^[a-z2-7]{52}$/;
+
+const shorten = (id) => (MASKED_ID.test(id) ? `${id.slice(0, 8)}…` : id);
 
 let shownDialog = null;
 
@@ -48,7 +53,7 @@ export function messageLink(message) {
     event.preventDefault();
     params.set({ message });
   }
-  return h("a", { href: topic.url("messages", { message }), onclick }, message);
+  return h("a", { href: topic.url("messages", { message }), onclick }, shorten(message));
 }
 
 /** The reverse of `messageId`. */
@@ -61,6 +66,8 @@ function parsePosition(position) {
 export async function showSelectedMessage(onSent) {
   shownDialog?.close();
   const position = params.get("message", "");
+  if (MASKED_ID.test(position)) return showMasked(position);
+
   const id = parsePosition(position);
   const subscription = params.get("nextOf");
   if (!id) {
@@ -70,13 +77,7 @@ export async function showSelectedMessage(onSent) {
 
   const content = h("div", { class: "stack" }, loadingState());
   const place = id.pulsarId ? `message ${id.pulsarId}` : `offset ${id.offset}`;
-  const dialog = openDialog({ title: `Segment ${id.segmentId}, ${place}`, content, wide: true });
-  shownDialog = dialog;
-  // The browser's Back button may already have selected another message.
-  dialog.addEventListener(
-    "close",
-    () => dialog === shownDialog && params.set({ message: null, nextOf: null }),
-  );
+  const dialog = openMessageDialog(`Segment ${id.segmentId}, ${place}`, content);
 
   const showSubscription = () => location.assign(topic.url("subscriptions", { subscription }));
   const notes =
@@ -86,6 +87,52 @@ export async function showSelectedMessage(onSent) {
     (error) => [errorState(error)],
   );
   content.replaceChildren(...notes, ...details);
+}
+
+function openMessageDialog(title, content) {
+  const dialog = openDialog({ title, content, wide: true });
+  shownDialog = dialog;
+  // The browser's Back button may already have selected another message.
+  dialog.addEventListener(
+    "close",
+    () => dialog === shownDialog && params.set({ message: null, nextOf: null }),
+  );
+  return dialog;
+}
+
+/** A colleague with the read permission who opens the link gets the whole message. @param {string} id */
+async function showMasked(id) {
+  const content = h("div", { class: "stack" }, loadingState());
+  const dialog = openMessageDialog(`Message ${shorten(id)}`, content);
+  try {
+    const { messages, position } = await whenAdmitted(() => api.get(topic.path("maskedMessages"), { id }));
+    if (position && dialog.open) params.set({ message: messageId(position) });
+    else if (messages.length > 0) content.replaceChildren(...maskedDetails(messages[0]));
+    else content.replaceChildren(banner({ tone: "warning", text: "This message is no longer stored." }));
+  } catch (error) {
+    content.replaceChildren(errorState(error));
+  }
+}
+
+/** @param {Api.MaskedMessage} message */
+function maskedDetails(message) {
+  const link = topic.url("messages", { message: message.id });
+  const linkText = h("span", { class: "muted small truncate grow", translate: "no" }, link);
+  const disabledReason = `Requires the read permission on ${topic.name}.`;
+  return [
+    banner({
+      text: "Only the visible fields are shown. Select a name to show it as a column. The link shows the whole message to a colleague with the read permission.",
+    }),
+    describeMasked(message, { value: pinnableJson(message.value), nameProperty: propertyName }),
+    h(
+      "div",
+      { class: "row form-buttons" },
+      linkText,
+      button("Copy link", { icon: "link", onclick: () => copyText(link, linkText) }),
+      button("Trace key", { icon: "route", disabledReason }),
+      button("Edit and resend", { icon: "pencil", disabledReason }),
+    ),
+  ];
 }
 
 /** @param {Api.BrowsedMessage} message */

@@ -3,6 +3,7 @@
 import { actionDialog, api, csvHead, csvLine, download, format, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { columnName, isProperty, readCell } from "./columns.js";
+import { isMasked, toMaskedMessage } from "./masked.js";
 import { addProgress } from "./progress.js";
 import { read, WHOLE_VALUE_BYTES } from "./reader.js";
 import { messageId } from "./values.js";
@@ -25,11 +26,30 @@ const FORMATS = {
   },
 };
 
+const MASKED_FORMATS = {
+  jsonl: { ...FORMATS.jsonl, line: (message) => FORMATS.jsonl.line(toMaskedMessage(message)) },
+  csv: {
+    ...FORMATS.csv,
+    head: (columns) => csvHead(["id", "storedAt", "key", "value", "properties", ...columns.map(csvHeading)]),
+    line: maskedLine,
+  },
+};
+
 // The prefix keeps a field that is named "key" apart from the message's key.
 const csvHeading = (column) => `${isProperty(column) ? "properties" : "value"}.${columnName(column)}`;
 
 /** @param {import("./columns.js").Cell} cell */
-const csvValue = ({ text, problem }) => (problem ? "(unknown)" : text);
+function csvValue({ text, problem, isHidden }) {
+  if (isHidden) return "(hidden)";
+  return problem ? "(unknown)" : text;
+}
+
+/** @param {import("./masked.js").Listed} message @param {string[]} columns */
+function maskedLine(message, columns) {
+  const { maskedId, storedAtMs, key = "(hidden)", value, properties } = message;
+  const cells = [maskedId, new Date(storedAtMs).toISOString(), key, value, JSON.stringify(properties)];
+  return csvLine([...cells, ...columns.map((column) => csvValue(readCell(message, column)))]);
+}
 
 /** @param {Api.BrowsedMessage} message @param {string[]} columns */
 function messageLine(message, columns) {
@@ -66,11 +86,13 @@ function undecodedError(ids) {
 
 /** `cliFilters` has the arguments of the CLI that equal `filters`. CSV gets `columns` too. */
 export function openDownload(filters, cliFilters, columns) {
-  const query = { ...filters, order: "newest", maxValueBytes: WHOLE_VALUE_BYTES };
+  const masked = isMasked();
+  const formats = masked ? MASKED_FORMATS : FORMATS;
+  const query = { ...filters, order: "newest", ...(!masked && { maxValueBytes: WHOLE_VALUE_BYTES }) };
   const dialog = actionDialog({
     title: "Download messages",
     submitLabel: "Download",
-    description: "Save the newest messages that match the filters, in order and with their complete values.",
+    description: `Save the newest messages that match the filters, ${masked ? "with their visible fields" : "in order and with their complete values"}.`,
     fields: [
       {
         name: "type",
@@ -79,7 +101,8 @@ export function openDownload(filters, cliFilters, columns) {
         options: { jsonl: "JSON Lines", csv: "CSV" },
         value: columns.length > 0 ? "csv" : "jsonl",
         help: [
-          "Only JSON Lines can be uploaded again. CSV is for a spreadsheet.",
+          !masked && "Only JSON Lines can be uploaded again. ",
+          "CSV is for a spreadsheet.",
           columns.length > 0 && " It also has the list's columns, which the CLI does not add.",
         ],
       },
@@ -94,7 +117,7 @@ export function openDownload(filters, cliFilters, columns) {
         help: "The CLI has no limit.",
       },
     ],
-    request: () => ({ path: topic.path("messages"), query }),
+    request: () => ({ path: topic.path(masked ? "maskedMessages" : "messages"), query }),
     cli: ({ type }) => ["messages", "export", topic.name, ...cliFilters, "--format", type],
     send,
   });
@@ -111,7 +134,7 @@ export function openDownload(filters, cliFilters, columns) {
       // An import would repeat a copy for all subscriptions.
       const messages = page.messages.filter((message) => !message.redrivenFor);
       copies += page.messages.length - messages.length;
-      for (const line of messages.map((message) => FORMATS[type].line(message, columns))) {
+      for (const line of messages.map((message) => formats[type].line(message, columns))) {
         lines.push(line);
         characters += line.length;
       }
@@ -123,11 +146,11 @@ export function openDownload(filters, cliFilters, columns) {
       showProgress(`Found ${format.count(lines.length, "message")} so far.`, ratio);
       if (!dialog.open) return;
     } while (page.hasMore && lines.length < limit && characters < MAX_CHARACTERS);
-    if (type === "jsonl" && lines.length > 0) lines.push(await withSchemaHistory(lines.pop()));
+    if (type === "jsonl" && !masked && lines.length > 0) lines.push(await withSchemaHistory(lines.pop()));
     download(
       `${topic.shortName}.${type}`,
-      new Blob([FORMATS[type].head(columns), ...lines.reverse()]),
-      FORMATS[type].type,
+      new Blob([formats[type].head(columns), ...lines.reverse()]),
+      formats[type].type,
     );
     const notes = [
       `Saved ${format.count(lines.length, "message")}.`,

@@ -34,6 +34,7 @@ import { messageLink } from "./details.js";
 import { openSelectedDiscard } from "./discard.js";
 import { openDownload } from "./download.js";
 import { handledPill } from "./handling.js";
+import { isMasked, keyPreview, maskedNotice, maskedValuePreview } from "./masked.js";
 import { statedOrigin } from "./origins.js";
 import { openProduce } from "./produce.js";
 import { FIELD_VALUE_BYTES, PAGE_SIZE, read, readTail, TAIL_SIZE } from "./reader.js";
@@ -66,7 +67,7 @@ const produceButton = () =>
   });
 const isSearch = () => ["key", "text", "field", "property", "reason"].some((name) => params.get(name));
 /** @param {Api.BrowsedMessage} message */
-const isDeadLetter = (message) => findOrigin([message]) !== null;
+const isDeadLetter = (message) => !isMasked() && findOrigin([message]) !== null;
 const valueBytes = () => (pinnedColumns().every(isProperty) ? undefined : FIELD_VALUE_BYTES);
 /** The selected dead letters, by id. */
 const selected = new Map();
@@ -158,6 +159,13 @@ function buildColumns() {
     priority: 1,
     cell: (message) => h("div", { class: "truncate message-key" }, visible(failedOn(message) || "–")),
   };
+  const size = {
+    label: "Size",
+    numeric: true,
+    priority: 2,
+    cell: (message) => format.bytes(message.sizeBytes),
+  };
+  const preview = isMasked() ? maskedValuePreview : valuePreview;
   const isShared = new Set(page?.messages.map(failedOn).filter(Boolean)).size > 1;
   const added = [
     ...(hasDeadLetters ? [reason] : []),
@@ -169,7 +177,7 @@ function buildColumns() {
 
   return [
     {
-      label: hasOffsets() ? "Segment:offset" : "Segment:id",
+      label: isMasked() ? "Id" : `Segment:${hasOffsets() ? "offset" : "id"}`,
       cell: (message) =>
         h(
           "div",
@@ -187,15 +195,15 @@ function buildColumns() {
     {
       label: "Key",
       priority,
-      cell: (message) => h("div", { class: "truncate message-key" }, textPreview(message.key, "no key")),
+      cell: (message) => h("div", { class: "truncate message-key" }, keyPreview(message)),
     },
     ...added,
     {
       label: "Value",
       priority,
-      cell: (message) => h("div", { class: "truncate message-value" }, valuePreview(message)),
+      cell: (message) => h("div", { class: "truncate message-value" }, preview(message)),
     },
-    { label: "Size", numeric: true, priority: 2, cell: (message) => format.bytes(message.sizeBytes) },
+    ...(isMasked() ? [] : [size]),
   ];
 }
 
@@ -319,8 +327,20 @@ function replacePage(next) {
   if (previous instanceof Scan) previous.stop();
 }
 
+/** @param {string[]} visibleFields */
+function showMasking(visibleFields) {
+  render(byId("masking"), maskedNotice(visibleFields));
+
+  const isKeyHidden = !visibleFields.includes("key");
+  Object.assign(filterForm().elements.namedItem("key"), {
+    disabled: isKeyHidden,
+    placeholder: isKeyHidden ? "The key is hidden" : "Any key",
+  });
+}
+
 function draw() {
-  hasDeadLetters ||= Boolean(params.get("reason")) || findOrigin(page.messages) !== null;
+  if (isMasked()) showMasking((page.last ?? page).visibleFields);
+  else hasDeadLetters ||= Boolean(params.get("reason")) || findOrigin(page.messages) !== null;
   if (hasDeadLetters) showReasons();
 
   columns.splice(0, columns.length, ...buildColumns());
@@ -332,7 +352,7 @@ function draw() {
     page instanceof Scan && (isSearch() || !page.isDone) && scanProgress(page),
     page.jumped &&
       banner({
-        text: "Messages arrived faster than the tail can show them, so it skipped ahead. Filter by key or segment to see fewer.",
+        text: "Messages arrived faster than the tail can show them, so it skipped ahead. Add a filter to see fewer.",
       }),
     scanWarnings(page, reloadList),
   );
@@ -385,7 +405,8 @@ function cliFilters({ key, text, field, property, reason, segmentId, offset, sin
   };
   return Object.entries(options)
     .filter(([, value]) => value !== null)
-    .flat();
+    .flat()
+    .concat(isMasked() ? ["--masked"] : []);
 }
 
 function cli(filters) {
@@ -438,7 +459,7 @@ function listTools(filters) {
         "Download results",
         "download",
         download,
-        !can("read") && `Requires the read permission on ${topic.name}.`,
+        !can("inspect") && `Requires the read permission on ${topic.name}.`,
       ),
     ),
   ];
@@ -468,7 +489,8 @@ export function startList() {
     title: segmentId === null ? "Enter a segment first." : "",
   });
   showFilterError();
-  render(byId("commands"), equivalents({ path: topic.path("messages"), query }, cli(filters)));
+  const path = topic.path(isMasked() ? "maskedMessages" : "messages");
+  render(byId("commands"), equivalents({ path, query }, cli(filters)));
   render(byId("list-tools"), listTools(filters));
 
   polling?.stop();
@@ -520,6 +542,7 @@ export function showNewest() {
 /** Connect the list to its page. Call this once, before `startList`. */
 export function mountList() {
   const form = filterForm();
+  if (isMasked()) params.set({ segment: null, offset: null, reason: null });
   filterNames = [...bindFilters(form), ...["from", "to"].map(bindTime), "reason"];
   table = localTable(byId("messages"), {
     label: "Messages",
@@ -531,7 +554,9 @@ export function mountList() {
     prefix: "table-",
   });
 
-  form.querySelector("[name=offset]").closest("label").hidden = !hasOffsets();
+  form.querySelector("[name=offset]").closest("label").hidden = !hasOffsets() || isMasked();
+  form.querySelector("[name=segment]").closest("label").hidden = isMasked();
+  if (isMasked()) form.querySelector("[name=text]").setAttribute("placeholder", "In the visible fields");
   revealUsedFilters();
   params.subscribe(FOLDED_FILTERS, revealUsedFilters);
   byId("toggle-filters").addEventListener("click", () => expandFilters(byId("more-filters").hidden));

@@ -3,6 +3,7 @@
 import { api } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { noteHandled } from "./handling.js";
+import { isMasked, toListedPage } from "./masked.js";
 import { whenAdmitted } from "./requests.js";
 
 export const PAGE_SIZE = 50;
@@ -20,6 +21,9 @@ const MAX_REQUESTS_PER_PAGE = 4;
  * @param {any} query @param {"messages"|"trace"} [resource] @returns {Promise<any>}
  */
 export async function read({ maxValueBytes = PREVIEW_BYTES, ...query }, resource = "messages") {
+  if (resource === "messages" && isMasked())
+    return toListedPage(await whenAdmitted(() => api.get(topic.path("maskedMessages"), query)));
+
   /** @type {any} */
   const page = await whenAdmitted(() =>
     api.get(topic.path(resource), { maxValueBytes, decode: true, ...query }),
@@ -30,6 +34,7 @@ export async function read({ maxValueBytes = PREVIEW_BYTES, ...query }, resource
 
 /** Try to fill a page. The server bounds each scan, so a search for a rare key returns short pages. */
 async function readPage(query, count) {
+  /** @type {Api.MessagePage & {visibleFields?: string[]}} */
   let page = await read({ ...query, count });
   for (
     let requests = 1;
@@ -54,6 +59,8 @@ async function readPage(query, count) {
 export async function readTail(filters, previous) {
   if (!previous) return readPage({ ...filters, order: "newest" }, TAIL_SIZE);
   const page = await readPage({ ...filters, cursor: previous.tailCursor }, TAIL_SIZE);
+  // Once the setting has changed, the older rows show too much or too little.
+  if (String(page.visibleFields) !== String(previous.visibleFields)) return readTail(filters);
   if (page.hasMore) return { ...(await readTail(filters)), jumped: true };
   return {
     messages: [...page.messages.reverse(), ...previous.messages].slice(0, TAIL_SIZE),
@@ -61,5 +68,6 @@ export async function readTail(filters, previous) {
     skipped: previous.skipped || page.skipped,
     jumped: previous.jumped,
     heldBack: page.heldBack,
+    visibleFields: page.visibleFields,
   };
 }

@@ -12,8 +12,9 @@ const CARRIAGE_RETURN_SYMBOL = 0x240d;
 const hex = (value, digits) => value.toString(16).padStart(digits, "0");
 const hexBytes = (bytes) => Array.from(bytes, (byte) => hex(byte, 2)).join(" ");
 
-/** @param {Api.MessageId & {pulsarId?: string}} id */
-export const messageId = ({ segmentId, offset, pulsarId = null }) => `${segmentId}:${pulsarId ?? offset}`;
+/** @param {Api.MessageId & {pulsarId?: string, maskedId?: string}} id */
+export const messageId = ({ segmentId, offset, pulsarId = null, maskedId = null }) =>
+  maskedId ?? `${segmentId}:${pulsarId ?? offset}`;
 /** @param {Partial<Api.BrowsedMessage>} message */
 export const isBinary = (message) => "valueBase64" in message;
 

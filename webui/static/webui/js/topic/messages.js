@@ -4,6 +4,7 @@ import { button, byId, can, menu, onAction, params, render, segmented, supports 
 import { showSelectedMessage } from "../messages/details.js";
 import { openDiscard } from "../messages/discard.js";
 import { mountList, reloadList, showNewest, startList, stopList } from "../messages/list.js";
+import { isMasked } from "../messages/masked.js";
 import { openProduce } from "../messages/produce.js";
 import { read } from "../messages/reader.js";
 import { findOrigin, openRedrive } from "../messages/redrive.js";
@@ -14,7 +15,7 @@ import { openUpload } from "../messages/upload.js";
 import { topic } from "./store.js";
 
 const VIEWS = { list: "Browse", trace: "Trace a key" };
-const isTrace = () => supports("trace") && params.get("view") === "trace";
+const isTrace = () => supports("trace") && !isMasked() && params.get("view") === "trace";
 const reload = () => (isTrace() ? startTrace() : reloadList());
 
 function stop() {
@@ -26,9 +27,12 @@ function showView() {
   stop();
   byId("list-view").hidden = isTrace();
   byId("trace-view").hidden = !isTrace();
+  const disabledReason = `Requires the read permission on ${topic.name}.`;
   render(
     byId("message-views"),
+    isMasked() && button(VIEWS.trace, { variant: "quiet", needs: "trace", disabledReason }),
     supports("trace") &&
+      !isMasked() &&
       segmented({
         label: "View",
         options: VIEWS,
