@@ -409,8 +409,8 @@ class PageScan:
         )
         lineage.prepare()
 
-        unfinished_ids = [segment_id for segment_id, span in self.unread.items() if span]
-        self._queues = self._list_batches(unfinished_ids, limit=1)
+        unlisted_ids = {segment_id for segment_id, span in self.unread.items() if span}
+        self._queues = {segment_id: deque() for segment_id in unlisted_ids}
 
         # A heap with the next batch of each segment that waits for no other.
         heads: list[tuple[int, BatchSummary]] = []
@@ -425,12 +425,27 @@ class PageScan:
 
         while lineage.is_active():
             ready_ids = lineage.get_ready()
+            self._list_heads(ready_ids, unlisted_ids)
             for segment_id in ready_ids:
                 push_next(segment_id)
             if not ready_ids:
                 _, batch = heapq.heappop(heads)
                 yield batch
                 push_next(batch.segment_id)
+
+    def _list_heads(self, ready_ids: tuple[int, ...], unlisted_ids: set[int]) -> None:
+        """Queue the first batch of the ready segments, and remove the listed segments from `unlisted_ids`.
+
+        A page of an old topic often ends within the first segments, so the others follow in a second query.
+        """
+        needed_ids = unlisted_ids.intersection(ready_ids)
+        if not needed_ids:
+            return
+
+        is_first_of_many = len(unlisted_ids) == len(self._queues) > SUMMARIES_PER_QUERY
+        listed_ids = list(needed_ids if is_first_of_many else unlisted_ids)
+        self._queues.update(self._list_batches(listed_ids, limit=1))
+        unlisted_ids.difference_update(listed_ids)
 
     def _pop_next_batch(self, segment_id: int) -> BatchSummary | None:
         """Return a segment's next batch, or None if the segment is finished."""
