@@ -13,8 +13,8 @@ TOPIC = "checkout"
 TOPIC_PATH = f"/topics/public/default/{TOPIC}"
 NETWORK = {"offline": False, "latency": 50, "downloadThroughput": 2.5e6, "uploadThroughput": 2.5e6}
 HOVER_MS = 300
-SETTLE_MS = 700
-"""The time that a page gets for the rest of its requests, which would otherwise slow down the next visit."""
+SETTLE_MS = 400
+"""The time that a loaded page gets for its last requests, which would otherwise slow down the next visit."""
 
 
 class Page(NamedTuple):
@@ -60,7 +60,9 @@ WATCH_READINESS = f"""new MutationObserver((_, observer) => {{
   observer.disconnect();
   requestAnimationFrame(() => (window.readyAt = performance.now()));
 }}).observe(document, {{ childList: true, subtree: true, attributeFilter: ["width"] }})"""
-IS_READY = "path => location.pathname === path && window.readyAt"
+IS_LOADED = """path => location.pathname === path && window.readyAt
+  && document.getElementById("live")?.dataset.status !== "connecting"
+"""
 READ_VISIT = """() => {
   const all = ["navigation", "resource"].flatMap((type) => performance.getEntriesByType(type));
   const sent = all.filter((entry) => entry.transferSize > 0 && entry.startTime < readyAt);
@@ -96,6 +98,6 @@ def click(tab: Tab, page: Page) -> Visit:
 
 
 def _finish(tab: Tab, page: Page) -> Visit:
-    tab.wait_for_function(IS_READY, arg=page.path, polling=100)
+    tab.wait_for_function(IS_LOADED, arg=page.path, polling=100)
     tab.wait_for_timeout(SETTLE_MS)
     return Visit(*tab.evaluate(READ_VISIT))

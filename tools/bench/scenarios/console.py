@@ -3,7 +3,8 @@
 Chromium shares the machine with the servers, and emulates a round trip of 50 ms and 20 Mbit/s. A first visit
 has an empty cache, and a later one follows it. A click comes 300 ms after the pointer. There are three
 rounds. The small installation has 30 topics. The large one has 10,000, and its shown topic has 5,000
-segments. The CPU time is the node's total with all five pages open, divided by five.
+segments. The CPU time is the node's total with all five pages open, divided by five. The periodic tasks are
+stopped.
 """
 
 import time
@@ -79,6 +80,11 @@ def fill(topics: int, segments: int, bench: Bench, node: LiveNode) -> tuple[str,
         admin.publish_messages(TOPIC, [{"key": f"key-{number}", "value": "{}"} for number in range(100)])
 
     installation.copy_idle_topics(topics - 1)
+
+    # The periodic tasks of three installations would take the cores from the one that is measured.
+    for process in reversed(bench.processes.processes):
+        if process is not node.process:
+            process.stop()
     return node.url, node.process.pid
 
 
