@@ -5,7 +5,7 @@
 
 import "./theme.js";
 import { requestEarly, watchEarly } from "../kit/early.js";
-import { config } from "../kit/session.js";
+import { can, config } from "../kit/session.js";
 import { encodeName, rootUrl } from "../kit/url.js";
 import { openWatchSocket } from "../topic/watch_socket.js";
 
@@ -33,8 +33,11 @@ function startTab(topic) {
 
   if (config.module === "overview") watchEarly(openWatchSocket(topic));
   if (config.module === "overview" || config.module === "subscriptions") request(`${path}/stats/summary`);
-  if (config.module === "messages" && isDefaultView("range"))
-    request(`${path}/messages`, { maxValueBytes: 4096, decode: true, order: "newest", count: 50 });
+  if (config.module !== "messages" || !isDefaultView("range")) return;
+
+  const newest = { order: "newest", count: 50 };
+  if (can("read")) request(`${path}/messages`, { maxValueBytes: 4096, decode: true, ...newest });
+  else if (can("inspect")) request(`${path}/maskedMessages`, newest);
 }
 
 function start() {
