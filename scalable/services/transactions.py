@@ -266,7 +266,7 @@ def _is_allowed(needed: TransactionAccess, access_rules: AccessRules) -> bool:
     )
     if not may_use_topic:
         return False
-    return not subscription_roles or roles.may_use(subject, topic, subscription_roles, access_rules)
+    return subscription_roles is None or roles.may_use(subject, topic, subscription_roles, access_rules)
 
 
 def _audit(action: str, record: TransactionRecord) -> None:

@@ -32,7 +32,7 @@ from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Hold, ReservedMessages
 from tests.support.growth import Count, assert_not_grown, count_work, find_lowest
 from tests.support.services.consumer_group import Group
-from tests.support.services.transactions import OWNER, authorized, write
+from tests.support.services.transactions import OWNER, authorized, give_subscriptions, write
 from tests.support.topology import make_topic
 from tools.waiting_jobs import add_jobs
 
@@ -128,6 +128,7 @@ class OrderedWorker(Application):
         self.group = Group(self.topic, exclusive=False)
         self.group.join("a")
         self.subscription = self.group.subscription
+        give_subscriptions(self.topic)
         self.generation, self.epoch = self.group.generation(0), self.group.view("a").member_epoch
         self.request_ids = count(1)
 
@@ -210,6 +211,7 @@ class QueueWorker(Application):
         self.subscription = create_subscription(
             name=self.topic.name, subscription="s", kind=SubscriptionType.QUEUE
         )
+        give_subscriptions(self.topic)
         (self.cursor,) = get_storage().cursors(self.key)
         add_jobs(self.topic.incarnation, 1, "delayed")
         self.end_offset = 1
@@ -265,6 +267,7 @@ class Pipeline(Application):
     def __init__(self) -> None:
         super().__init__()
         self.subscription = Group(self.topic).subscription
+        give_subscriptions(self.topic)
 
     def finish(self, number: int) -> None:
         self.add_messages(number)

@@ -5,6 +5,7 @@ from uuid import UUID
 from scalable.db import prepared
 from scalable.domain.access import Scope, Subject
 from scalable.metadata.access import has_grant
+from scalable.models import Subscription
 from scalable.services import transactions as transaction_service
 from scalable.services.access import grants
 from scalable.services.messages import streams
@@ -41,8 +42,14 @@ def write(transaction_id: UUID, topic: TopicRecord, segment_id: int = 0) -> None
     )
 
 
+def give_subscriptions(topic: TopicRecord) -> None:
+    """Let `OWNER` use the topic's subscriptions that have no roles."""
+    Subscription.objects.filter(topic=topic.incarnation, roles=[]).update(roles=[OWNER.role])
+
+
 def hold_first_message(transaction_id: UUID, topic: TopicRecord) -> None:
     """Acknowledge offset 0 of segment 0 for every subscription, as part of a transaction."""
+    give_subscriptions(topic)
     prepared.execute(
         """
         INSERT INTO transaction_hold

@@ -14,6 +14,7 @@ from scalable.domain.errors import TransactionAborted, Unauthenticated
 from scalable.domain.jobs import Counts, JobState
 from scalable.domain.names import TopicName
 from scalable.metadata.migration import MigrationDetails
+from scalable.models import Subscription
 from scalable.node.notifier import notifier
 from scalable.services import jobs, transactions
 from scalable.services.access import grants, tokens, users
@@ -52,6 +53,7 @@ REVOCATIONS: dict[str, Callable[[Subject], object]] = {
     "produce": lambda subject: grant("sink", "consume"),
     "consume": lambda subject: grant("source", "produce"),
     "subscription": take_subscription,
+    "only for admins": lambda subject: Subscription.objects.update(roles=[]),
 }
 
 

@@ -21,7 +21,7 @@ from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Hold, ReservedMessages
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.consumer_group import Group
-from tests.support.services.transactions import OWNER, authorized, begin, expire
+from tests.support.services.transactions import OWNER, authorized, begin, expire, give_subscriptions
 from tests.support.storage import get_backlog, get_cursor_incarnation, in_threads
 from tests.support.topology import append_everywhere, make_topic
 
@@ -46,6 +46,7 @@ class Input:
             self.group = Group(self.topic)
             self.group.join("a")
             self.fences = [self.group.generation(segment_id) for segment_id in (0, 1)]
+        give_subscriptions(self.topic)
 
     def claim(self, segment_id: int) -> list[int]:
         """Return the deliverable offsets. Their new claims expire at once."""
