@@ -7,6 +7,7 @@ from tests.support.paths import ROOT
 
 FILE = ROOT / "scalable" / "settings.py"
 VALIDATORS = {
+    "validate_label": "label",
     "validate_networks": "networks",
     "validate_origins": "origins",
     "validate_node_url": "site",
@@ -23,6 +24,7 @@ INVALID_VALUES = {
     "float": ("fast", "nan", "inf", "-1", "1s", "1e18"),
     "int": ("many", "1.5", "-1", "1e3", "5MB", "9" * 20),
     "choice": ("JSONL", "loud"),
+    "label": ("two\nlines", "x" * 41),
     "networks": (
         "proxy",
         "10.1.0.0/33",
