@@ -30,7 +30,7 @@ topics AS (
   FROM steps GROUP BY ALL),
 key_sums AS (
   SELECT incarnation, key, sum(count * msg_rate_in * observed_ms / 1000 / keys_seen) AS least
-  FROM history LATERAL VIEW inline(hot_keys) WHERE keys_seen > 0 GROUP BY ALL),
+  FROM history LATERAL VIEW inline(hot_keys) hot_key WHERE keys_seen > 0 GROUP BY ALL),
 keys AS (
   SELECT incarnation, slice(sort_array(collect_list(struct(least, key)), false), 1, 10) AS keys
   FROM key_sums GROUP BY ALL)
