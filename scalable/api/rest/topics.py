@@ -28,6 +28,7 @@ from scalable.api.rest.router import Reply, Router
 from scalable.api.rest.waiting import retry_while_claimed, retry_while_in_use
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.capabilities import Capability
+from scalable.domain.configuration.pulsar_policies import is_pulsar_policy
 from scalable.domain.configuration.settings import RETENTION
 from scalable.domain.contacts import Contact
 from scalable.domain.diagnosis.problems import StatusFilter
@@ -54,7 +55,7 @@ from scalable.domain.errors import (
     TopicProtected,
 )
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash, segment_hash
-from scalable.domain.names import NamespaceName, TopicName, is_attached
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.properties import KEPT_PROPERTIES, Properties, merge_properties
 from scalable.domain.reports.capacity import Activity
 from scalable.domain.retention import resolve
@@ -197,7 +198,7 @@ def serialize_summary(summary: topics.TopicSummaryRecord, status: Status) -> res
 
 
 def _resolve_retention(summary: topics.TopicSummaryRecord) -> int | None:
-    if is_attached(NamespaceName.parse(summary.namespace).tenant):
+    if is_pulsar_policy(NamespaceName.parse(summary.namespace), RETENTION):
         return None
     overrides = (summary.own_retention_seconds, summary.namespace_retention_seconds)
     return cast("int", resolve(*overrides, get_default(RETENTION)).value)
