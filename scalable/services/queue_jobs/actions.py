@@ -205,7 +205,7 @@ class JobAction:
 
     def _read_locked(self, jobs: Sequence[QueueJobs]) -> list[QueueJobs]:
         """Lock the cursors, and return these jobs as they are now."""
-        current = []
+        current: list[QueueJobs] = []
         for store, offsets in self._lock_cursors(jobs).items():
             current += (
                 get_storage().find_queue_jobs(store, subscription=self._record.name, offsets=offsets).ranges

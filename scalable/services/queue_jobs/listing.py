@@ -82,7 +82,7 @@ def read_payloads(
 
     Raises PulsarUnavailable or StoredBatchLost.
     """
-    fetched = {}
+    fetched: dict[int, bytes] = {}
     for index, base_offset in enumerate(base_offsets):
         if scan.is_spent:
             return

@@ -1,5 +1,6 @@
 """List a queue's jobs, and run, cancel or dead-letter them."""
 
+import json
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,6 +20,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import ClaimUpdate, SegmentKey
 from tests.support.locks import race
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
+from tests.support.schemas import record
 from tests.support.services.consumer_group import Group
 from tests.support.services.pending import block_keys
 from tests.support.services.transactional_writes import abort, send_open
@@ -294,6 +296,27 @@ def test_dead_letter_is_stored_once_and_can_be_redriven(
     }
     assert rest.call("POST", f"{QUEUE}/redrive").json()["redriven"] == 7
     assert mixed.count() == [7, 2, 0, 0]
+
+
+def test_job_is_searched_and_kept_with_its_schema(queue: Queue, rest: Rest) -> None:
+    schema = {"type": "AVRO", "schema": json.dumps(record("Job", run="string"))}
+    assert rest.call("POST", "/admin/v2/schemas/public/default/orders/schema", schema).status_code == 200
+    queue.publish({"run": "good"}, {"run": "bad"})
+
+    assert queue.act("deadLetter", field=["run=bad"], deadLetterTopic="orders-q-DLQ") == (1, 0, 0)
+    (letter,) = rest.json(f"{DEAD_LETTERS}/messages?decode=true")["messages"]
+    assert json.loads(letter["decoded"]) == {"run": "bad"}
+
+
+def test_reset_forgets_errors_and_a_new_subscription_refuses_the_cursor(mixed: Queue, rest: Rest) -> None:
+    rest.call("POST", f"{QUEUE}/seek?timestamp=0")
+    assert mixed.claim(1) == [0]
+    assert rest.json(f"{QUEUE}/jobs?state=running&content=true")["jobs"][0]["lastError"] is None
+
+    body = {"all": True, "cursor": mixed.request("cancel?preview=true", all=True)["startCursor"]}
+    rest.call("DELETE", QUEUE)
+    rest.call("PUT", f"{QUEUE}?type=QUEUE")
+    assert rest.error("POST", f"{QUEUE}/jobs/cancel", body) == (400, "invalid_parameter")
 
 
 def test_job_stays_if_its_dead_letter_is_refused(mixed: Queue, rest: Rest) -> None:
