@@ -5,8 +5,9 @@ import { fileURLToPath } from "node:url";
 
 const MODULES = new URL("../../webui/static/webui/js/", import.meta.url);
 
-/** A module that exports nothing is the entry of a page, and starts that page. */
-const isShared = (path) => /^export /m.test(readFileSync(new URL(path, MODULES), "utf8"));
+/** The bundle's entry starts a page, and so does every module that exports nothing. */
+const isShared = (path) =>
+  path !== "console.js" && /^export /m.test(readFileSync(new URL(path, MODULES), "utf8"));
 
 test("shared modules can be imported without a page", async () => {
   const paths = globSync("**/*.js", { cwd: fileURLToPath(MODULES) }).filter(isShared);
