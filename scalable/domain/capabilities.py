@@ -18,6 +18,7 @@ class Capability(StrEnum):
 
     READ_MESSAGES = "readMessages"
     READ_SCHEMAS = "readSchemas"
+    MASK_MESSAGES = "maskMessages"
     PRODUCE = "produce"
     PRODUCE_BATCHES = "produceBatches"
     RESEND = "resend"
@@ -71,6 +72,7 @@ class _Rule(NamedTuple):
 _RULES = {
     Capability.READ_MESSAGES: _Rule("read messages", allowance="messages"),
     Capability.READ_SCHEMAS: _Rule("read schemas", allowance="messages"),
+    Capability.MASK_MESSAGES: _Rule("mask messages", "Only a role with the read permission can see them."),
     Capability.PRODUCE: _Rule(
         "send messages", "Run `pulsar-client produce topic://{topic} --messages TEXT`.", "produce"
     ),

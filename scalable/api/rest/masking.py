@@ -10,6 +10,7 @@ from scalable.api.rest.common import TOPIC, TimeMs
 from scalable.api.rest.messages import parse_conditions
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.capabilities import Capability
 from scalable.domain.configuration.settings import VISIBLE_FIELDS
 from scalable.domain.errors import (
     InvalidParameter,
@@ -55,6 +56,7 @@ class InspectQuery(Query):
     f"{TOPIC}/maskedMessages",
     Permission.INSPECT,
     errors=[TopicNotFound, TopicDeleted, PulsarUnavailable, MaskedReadFailed],
+    needs=Capability.MASK_MESSAGES,
 )
 def inspect_messages(topic: TopicName, query: InspectQuery, subject: Subject) -> rest.MaskedPage:
     """Read or search messages with only their visible fields."""

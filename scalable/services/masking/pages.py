@@ -96,8 +96,9 @@ def _refuse_hidden_filters(request: MaskedRequest, fields: VisibleFields) -> Non
 
     if hidden:
         parameter, value = hidden[0]
-        listed = ", ".join(fields.entries) or "none"
-        problem = f"the {parameter} is hidden. The topic's visible fields are: {listed}"
+        visible_names = {"field": map(".".join, fields.paths), "property": fields.properties}
+        listed = ", ".join(sorted(visible_names.get(parameter, ())))
+        problem = f"the {parameter} is hidden" + (f", so choose from {listed}" if listed else "")
         raise InvalidParameter(parameter=parameter, value=value[:100], problem=problem)
 
 

@@ -31,6 +31,7 @@ async def test_preview_then_search_pin_tail_and_download(console):
         "value.id\nvalue.status\nvalue.customer.country\nproperties.region"
     )
     await expect(dialog).to_contain_text("A recent message of public/default/orders")
+    await expect(dialog).to_contain_text('"country": "NO"')
     await expect(dialog).not_to_contain_text("Secret")
     await console.screenshot("masking-editor")
     await dialog.get_by_role("button", name="Save").click()

@@ -126,6 +126,15 @@ def test_only_an_administrator_can_preview_other_fields():
     assert Rest("support").error("GET", masked_path("orders", visibleFields="value.name"))[0] == 400
 
 
+def test_attached_topic_is_refused():
+    response = Rest().call("GET", "/admin/v2/scalable/pulsar.prod.acme/shop/orders/maskedMessages")
+
+    assert (response.json()["code"], "mask messages" in response.json()["reason"]) == (
+        "owned_by_pulsar",
+        True,
+    )
+
+
 def test_errors_name_no_position(monkeypatch):
     make_inspected("orders")
     publish("orders", {"value": "a"})

@@ -100,11 +100,13 @@ function describeStorage({ pulsarConfigured, postgresBytes, pulsarBytes }) {
 function settingRow(scope, setting, incarnation) {
   const { name, label, help, own, value, text, source, permission } = setting;
   const defaultLabel = isPulsarPolicy(scope, setting) && value !== null ? "Brokers' default" : "Default";
+  const hasFields = setting.type === "fields" && text !== "none";
+  const fields = hasFields && h("p", { class: "mono small", translate: "no" }, text);
   return h(
     "div",
     { class: "setting", key: name },
-    h("div", { class: "grow" }, h("h3", {}, label), h("p", { class: "muted small" }, help)),
-    h("b", {}, format.capitalize(text)),
+    h("div", { class: "grow" }, h("h3", {}, label), h("p", { class: "muted small" }, help), fields),
+    h("b", {}, hasFields ? format.count(value.length, "field") : format.capitalize(text)),
     own === null ? pill(source === "default" ? defaultLabel : "From namespace") : pill("Set here", "accent"),
     button("Edit", {
       "aria-label": `Edit ${label}`,

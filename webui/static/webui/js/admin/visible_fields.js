@@ -1,8 +1,11 @@
 /** The editor of the setting `visibleFields`. */
 
+import { uniqueId } from "../kit/dom.js";
 import { api, banner, h, loadingState, render } from "../kit/index.js";
 import { describeMasked } from "../messages/masked.js";
 import { scopeLevel } from "./scopes.js";
+
+const PREVIEW_CANDIDATES = 20;
 
 /** @param {string} name @param {?string[]} [entries] @returns {import("../kit/fields.js").Field} */
 export const entriesField = (name, entries) => ({
@@ -19,7 +22,7 @@ export const entriesField = (name, entries) => ({
 });
 
 /**
- * Show the newest message as the server would mask it.
+ * Show a recent message as the server would mask it.
  * @param {string} scope A topic or a namespace. @param {?string} entries Null inherits.
  */
 export function maskingPreview(scope, entries) {
@@ -28,10 +31,10 @@ export function maskingPreview(scope, entries) {
     (nodes) => render(content, nodes),
     (error) => render(content, banner({ tone: "warning", title: "No preview", text: error.message })),
   );
-  // A key that differs makes `render` insert this element, instead of patching the last preview.
+  // A new key makes `render` insert this element, instead of patching the last preview.
   return h(
     "section",
-    { class: "stack", key: `preview of ${entries}` },
+    { class: "stack", key: uniqueId() },
     h("h3", {}, "What a role with the inspect permission sees"),
     content,
   );
@@ -45,13 +48,14 @@ async function loadPreview(scope, entries) {
   if (!topic) return note("The namespace has no topic yet.");
 
   const visibleFields = entries ?? (isTopic ? null : "none");
-  const query = { preview: true, visibleFields, order: "newest", count: 1 };
+  const query = { preview: true, visibleFields, order: "newest", count: PREVIEW_CANDIDATES };
   const page = await api.get(api.path("scalable", topic, "maskedMessages"), query);
   if (page.messages.length === 0) return note(`${topic} has no message to show.`);
 
+  const message = page.messages.find(({ value }) => value !== "{}") ?? page.messages[0];
   return [
     note(`A recent message of ${topic}${isTopic ? "" : ", if that topic inherits the setting"}.`),
-    describeMasked(page.messages[0]),
+    describeMasked(message),
   ];
 }
 

@@ -109,9 +109,10 @@ function parseUncached(message) {
   return tree ? { tree } : { problem: "The value is not valid JSON, or is nested too deeply." };
 }
 
-/** @param {string[]} visibleFields @param {string} column */
-function isListed(visibleFields, column) {
+/** @param {import("./masked.js").Listed} message @param {string} column */
+function isShown({ visibleFields, value }, column) {
   if (isProperty(column)) return visibleFields.includes(`properties.${column.slice(1)}`);
+  if (value === "{}") return false; // It may not have been decoded.
 
   const path = `value.${column.replace(/(^|\.)\\@/g, "$1@")}`;
   return visibleFields.some((entry) => entry === path || entry.startsWith(`${path}.`));
@@ -119,7 +120,7 @@ function isListed(visibleFields, column) {
 
 /** @param {import("./masked.js").Listed} message @param {string} column @returns {Cell} */
 export function readCell(message, column) {
-  if (message.visibleFields && !isListed(message.visibleFields, column)) return { isHidden: true };
+  if (message.visibleFields && !isShown(message, column)) return { isHidden: true };
 
   if (isProperty(column)) {
     const name = columnName(column);

@@ -123,7 +123,11 @@ function maskedDetails(message) {
     banner({
       text: "Only the visible fields are shown. Select a name to show it as a column. The link shows the whole message to a colleague with the read permission.",
     }),
-    describeMasked(message, { value: pinnableJson(message.value), nameProperty: propertyName }),
+    h(
+      "div",
+      { class: "stack" },
+      describeMasked(message, { value: pinnableJson(message.value), nameProperty: propertyName }),
+    ),
     h(
       "div",
       { class: "row form-buttons" },

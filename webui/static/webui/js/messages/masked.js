@@ -5,7 +5,7 @@
  * @typedef {Api.BrowsedMessage & {maskedId?: string, visibleFields?: string[]}} Listed
  */
 
-import { banner, can, facts, format, h, pill } from "../kit/index.js";
+import { banner, can, codeBlock, facts, format, h, pill } from "../kit/index.js";
 import { indentJson } from "./json_text.js";
 import { textPreview, visible } from "./values.js";
 
@@ -40,13 +40,23 @@ export const maskedValuePreview = ({ value }) => (value === "{}" ? hiddenPill() 
 
 /** @param {string[]} entries */
 export function maskedNotice(entries) {
-  const listed = entries.map((entry, index) => [index > 0 && ", ", h("code", {}, visible(entry))]);
+  // A filter takes a name without its prefix.
+  function list(label, prefix) {
+    const names = entries
+      .filter((entry) => entry.startsWith(prefix))
+      .map((entry) => entry.slice(prefix.length));
+    const nodes = names.map((name, index) => [index > 0 && ", ", h("code", {}, visible(name))]);
+    return names.length > 0 && [`${label}: `, nodes, ". "];
+  }
+  const listed = [
+    list("Fields", "value."),
+    list("Properties", "properties."),
+    entries.includes("key") && "The key. ",
+  ];
   return banner({
-    title: entries.length > 0 ? "You see only some fields" : "All fields are hidden",
+    title: entries.length > 0 ? "You can see and search only these parts" : "All fields are hidden",
     text: [
-      entries.length > 0
-        ? ["Visible and searchable: ", listed, ". "]
-        : "An administrator can list fields under Settings, in Visible fields. ",
+      entries.length > 0 ? listed : "An administrator can list fields under Settings, in Visible fields. ",
       "Everything else requires the read permission, as do segments, traces and failure reasons. ",
       "Messages of the same second may be out of order.",
     ],
@@ -62,16 +72,15 @@ export function describeMasked(message, { value, nameProperty = textPreview } = 
   const properties = Object.entries(message.properties).map(([name, text]) =>
     h("div", {}, nameProperty(name), ": ", textPreview(text, "null", text.length)),
   );
-  const json = h(
-    "pre",
-    { class: "masked-value", tabindex: 0, translate: "no" },
-    value ?? visible(indentJson(message.value)),
-  );
+  const hasValue = message.value !== "{}";
 
-  return facts({
-    Stored: format.dateTime(message.storedAtMs),
-    Key: keyPreview(message),
-    Properties: properties.length > 0 ? properties : hiddenPill(),
-    Value: message.value === "{}" ? hiddenPill() : json,
-  });
+  return [
+    facts({
+      Stored: format.dateTime(message.storedAtMs),
+      Key: keyPreview(message),
+      Properties: properties.length > 0 ? properties : hiddenPill(),
+      ...(!hasValue && { Value: hiddenPill() }),
+    }),
+    hasValue && codeBlock(message.value, "value", value ?? visible(indentJson(message.value))),
+  ];
 }
