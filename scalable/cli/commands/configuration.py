@@ -13,7 +13,7 @@ from scalable.wire import rest
 
 SWITCHES = {"on": True, "true": True, "off": False, "false": False}
 
-subscription_option = click.option("--subscription", help="Apply to this subscription of the topic.")
+subscription_option = click.option("-s", "--subscription", help="Apply to this subscription of the topic.")
 
 
 @click.group()

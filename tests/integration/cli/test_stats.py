@@ -82,7 +82,7 @@ def test_pause_of_a_colleague_is_kept_and_named(transactional_db: None, command:
 
 
 def test_rate_limit_is_listed_until_it_is_removed(transactional_db: None, command: Command) -> None:
-    billing = TOPIC, "--subscription", "billing"
+    billing = TOPIC, "-s", "billing"
     command("topics", "create", TOPIC)
     command("subscriptions", "create", *billing)
 

@@ -28,7 +28,7 @@ def history() -> None:
 @window_option
 @until_option
 @kind_option
-@click.option("--subscription", help="Only the problems of subscriptions with this name.")
+@click.option("-s", "--subscription", help="Only the problems of subscriptions with this name.")
 @limit_option
 @with_admin
 def list_problems(

@@ -25,7 +25,7 @@ def silences() -> None:
 @click.option("--kind", type=click.Choice(KINDS), required=True, help="The kind of the problems.")
 @click.option("--for", "seconds", type=DURATION, required=True, help="How long, such as 1d. At most 30d.")
 @click.option("--note", required=True, help="The reason.")
-@click.option("--subscription", help="Only the problems of subscriptions with this name.")
+@click.option("-s", "--subscription", help="Only the problems of subscriptions with this name.")
 @click.option("--cause", help="Only problems with this cause, such as no_consumers.")
 @click.option("--severity", type=click.Choice(get_args(Severity)), help="Only problems of this severity.")
 @with_admin
