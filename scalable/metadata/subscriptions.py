@@ -130,12 +130,18 @@ _SESSION_BY_NAME = f"""
 SELECT session_id FROM scalable_consumerregistration
  WHERE subscription_id = (SELECT id FROM ({_BY_NAME}) AS named) AND name = %s
 """
-_ROLES = """
-SELECT wanted.*, s.roles
+_AT_PATHS = """
   FROM unnest(%s::text[], %s::text[], %s::text[], %s::text[]) AS wanted (tenant, namespace, topic, name)
   JOIN scalable_namespace n ON n.tenant = wanted.tenant AND n.name = wanted.namespace
   JOIN scalable_topic t ON t.namespace_id = n.id AND t.name = wanted.topic
   JOIN scalable_subscription s ON s.topic_id = t.id AND s.name = wanted.name
+"""
+_ROLES = f"SELECT wanted.*, s.roles {_AT_PATHS}"
+_TRAITS = f"""
+SELECT wanted.*, s.type, s.roles,
+       CASE WHEN NOT EXISTS (SELECT FROM scalable_consumerregistration WHERE subscription_id = s.id)
+            THEN s.job_engine END
+{_AT_PATHS}
 """
 _LAYOUT = f"SELECT epoch, next_segment_id, {LAYOUT_SEGMENTS} FROM scalable_topic AS topic WHERE id = %s"
 _PARTIAL_LAYOUT = f"""
@@ -458,6 +464,26 @@ def read_thresholds(subscription_id: int) -> dict[str, int]:
 
 def write_thresholds(subscription_id: int, thresholds: Mapping[str, int] | None) -> None:
     Subscription.objects.filter(pk=subscription_id).update(thresholds=thresholds)
+
+
+class SubscriptionTraits(NamedTuple):
+    """What decides the actions on a subscription. `job_engine` is that of `find_job_engine`."""
+
+    type: SubscriptionType
+    roles: list[str]
+    job_engine: str | None
+
+
+def read_traits(paths: Collection[SubscriptionPath]) -> dict[SubscriptionPath, SubscriptionTraits]:
+    """Return the traits of those subscriptions that exist."""
+    if not paths:
+        return {}
+
+    rows = prepared.execute(_TRAITS, [list(column) for column in zip(*paths, strict=True)])
+    return {
+        SubscriptionPath(*path): SubscriptionTraits(SubscriptionType(kind), roles, job_engine)
+        for *path, kind, roles, job_engine in rows
+    }
 
 
 def read_roles(paths: Collection[SubscriptionPath]) -> dict[SubscriptionPath, list[str]]:

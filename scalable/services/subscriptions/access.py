@@ -24,7 +24,7 @@ from scalable.domain.replication import reject_reserved
 from scalable.domain.subscription_actions import SubscriptionAction
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions
-from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionPath, SubscriptionRecord
 from scalable.services import capabilities
 from scalable.services.access import authorization
 from scalable.services.subscriptions import roles
@@ -111,6 +111,21 @@ class ActionJudge:
             if capability and capability in topic_refusals:
                 refused[action] = topic_refusals[capability].reason
         return refused
+
+    def list_refused_by_path(
+        self, paths: Collection[SubscriptionPath]
+    ) -> dict[SubscriptionPath, dict[SubscriptionAction, str]]:
+        """Like `list_refused`, for those of the subscriptions that exist."""
+        return {
+            path: self.list_refused(
+                TopicName(path.tenant, path.namespace, path.topic),
+                path.subscription,
+                kind=traits.type,
+                owners=traits.roles,
+                job_engine=traits.job_engine,
+            )
+            for path, traits in subscriptions.read_traits(paths).items()
+        }
 
     def _find_denial(self, scope: Scope, subscription: str, owners: Collection[str]) -> ScalableError | None:
         subject = self._subject

@@ -5,6 +5,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 from scalable.domain.configuration.descriptions import ChangeKind
 from scalable.domain.diagnosis.problems import ProblemKind, Severity
 from scalable.wire.rest.common import Page
+from scalable.wire.rest.subscriptions import RefusedActions
 
 
 class Problem(TypedDict):
@@ -19,6 +20,7 @@ class Problem(TypedDict):
     Only a notification that version 0.4 stored lacks these three fields.
 
     `owner` and `runbook` are the topic's properties of those names. They are any text, not only addresses.
+    In a diagnosis, `refusedActions` says what the caller cannot do with the `subscription`.
     """
 
     id: int | None
@@ -36,6 +38,7 @@ class Problem(TypedDict):
     silencedUntilMs: NotRequired[int | None]
     owner: NotRequired[str | None]
     runbook: NotRequired[str | None]
+    refusedActions: NotRequired[list[RefusedActions]]
 
 
 class EndedProblem(Problem):

@@ -1,10 +1,12 @@
 """The problems of the cluster and its topics, and the thresholds at which they start."""
 
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import cast, get_args
 
 from scalable.api.rest.common import TOPIC, FilterText, TimeMs, TopicSelectorQuery
 from scalable.api.rest.router import Router
+from scalable.api.rest.subscriptions import serialize_actions
 from scalable.domain.access import Permission, Subject
 from scalable.domain.diagnosis.problems import (
     KINDS,
@@ -16,10 +18,12 @@ from scalable.domain.diagnosis.problems import (
 )
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
+from scalable.metadata.subscriptions import SubscriptionPath
 from scalable.services import losses
 from scalable.services.diagnosis import reports, thresholds
 from scalable.services.diagnosis.reports import Status
 from scalable.services.quotas import to_json
+from scalable.services.subscriptions.access import ActionJudge
 from scalable.wire import rest
 
 api = Router("Problems")
@@ -60,13 +64,28 @@ def get_diagnosis(query: ProblemsQuery, subject: Subject) -> rest.Diagnosis:
         "stale": diagnosis.is_stale,
         "checkedAtMs": diagnosis.checked_at_ms,
         "counts": cast("dict[str, int]", counts),
-        "problems": query.page(diagnosis.problems, serialize_problem),
+        "problems": _serialize_with_refusals(diagnosis.problems[: query.limit], subject),
         "nextOffset": query.next_offset(diagnosis.problems),
         "total": totals.matches,
         "unsilencedGroups": {
             severity: totals.unsilenced_groups.get(severity, 0) for severity in get_args(Severity)
         },
     }
+
+
+def _serialize_with_refusals(problems: Sequence[Problem], subject: Subject) -> list[rest.Problem]:
+    """Say which fixes the caller cannot apply to a problem's subscription."""
+    paths = [
+        SubscriptionPath(problem.tenant, problem.namespace, problem.topic, problem.subscription or "")
+        for problem in problems
+    ]
+    refused = ActionJudge(subject).list_refused_by_path({path for path in paths if path.subscription})
+
+    serialized = [serialize_problem(problem) for problem in problems]
+    for entry, path in zip(serialized, paths, strict=True):
+        if path in refused:
+            entry["refusedActions"] = serialize_actions(refused[path])["refusedActions"]
+    return serialized
 
 
 def serialize_problem(problem: Problem) -> rest.Problem:

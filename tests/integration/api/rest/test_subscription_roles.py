@@ -14,6 +14,7 @@ from scalable.models import Subscription
 from scalable.services.access import grants, users
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.subscriptions.roles import adopt
+from tests.support.problems import PROBLEMS, Runs, finding
 from tests.support.rest.client import NAMESPACE, Rest, snapshot_rows
 from tests.support.rest.endpoints import ENDPOINTS
 
@@ -135,6 +136,15 @@ def test_subscription_says_which_actions_the_caller_can_take(settings) -> None:
 
     settings.SCALABLE_READ_ONLY = True
     assert list_refusals("billing")["seek"] == "This server is read-only."
+
+
+def test_problem_says_which_actions_the_caller_cannot_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    Rest("billing").call("PUT", BILLING)
+    Runs(monkeypatch).find(finding("public/default/orders"))
+
+    for rest in (Rest("billing"), Rest("stranger")):
+        (problem,) = rest.json(f"{PROBLEMS}?kind=lag")["problems"]
+        assert problem["refusedActions"] == rest.json(BILLING)["refusedActions"]
 
 
 def test_subscription_of_a_job_cannot_be_moved_paused_or_limited() -> None:

@@ -26,7 +26,7 @@ const keysByProblem = new Map();
 /** @param {Api.Problem["details"]} problem */
 const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
 
-/** @param {Api.Problem & import("../subscriptions/refusals.js").Refusable} problem */
+/** @param {Api.Problem} problem */
 export function lagFixes(problem) {
   const { topic, subscription, details } = problem;
   const link = (label, tab, query) => button(label, { href: topicUrl(topic, tab, query) });
@@ -78,7 +78,7 @@ export function lagFixes(problem) {
     case "missing_cursors":
       return [manage, createCursorsButton(problem)];
     case "rate_limit": // The open subscription has this button in its own banner.
-      return !isOpen && [manage, rateLimitButton({ topic, name: subscription }, "Change limit…")];
+      return !isOpen && [manage, rateLimitButton({ ...problem, topic, name: subscription }, "Change limit…")];
     case "hot_key":
       return [message, details.consumer && consumer];
     default:

@@ -54,7 +54,7 @@ export function statusPill({ status, problem }) {
 
 /**
  * Show a problem with the buttons that fix it.
- * @param {Api.Problem & import("../subscriptions/refusals.js").Refusable} problem
+ * @param {Api.Problem} problem
  * @param {{note?: any, hasSummary?: boolean}} options `note` follows the fix.
  */
 export function problemBanner(problem, { note, hasSummary = true } = {}) {
