@@ -20,7 +20,7 @@ from tests.support.form_trials import Attempt, Form
 from tests.support.leaders import register_node
 from tests.support.problems import Runs, finding
 from tests.support.reports import pretend_load_history
-from tests.support.rest.changes import CHANGES, rate_limit
+from tests.support.rest.changes import rate_limit
 from tests.support.services.consumer_group import Group
 from tests.support.services.pending import block_keys
 from tests.support.services.replication import add_link
@@ -419,8 +419,9 @@ async def test_subscriptions(trials):
         Form(
             BILLING_PAGE,
             ["More", "Make exclusive…"],
-            result=(BILLING, '"exclusive":true'),
+            result=(BILLING, '"exclusive":false'),
             again=Attempt(opens=["More", "Share segments…"]),
+            late=STALE,
         ),
         Form(
             BILLING_PAGE,
@@ -924,6 +925,7 @@ async def test_operator_actions(trials, processes, repeat):
 async def test_pauses_of_writes_and_rate_limits(trials):
     call, pauses, page = trials.console.call, f"{CARTS}/writePauses", f"{CARTS_PAGE}/settings"
     past = ({"end": "time", "untilMs": "2020-01-01T00:00"}, "future")
+    mail_limit = rate_limit("public/default/orders", "mail", 1)
 
     await trials.run(
         Form(
@@ -964,9 +966,7 @@ async def test_pauses_of_writes_and_rate_limits(trials):
             result=(f"{BILLING}#rateLimit", "null"),
             again=Attempt(page=MAIL_PAGE),
             late=Attempt(CHANGED, {"messagesPerSecond": "5"}, ["Change limit…"]),
-            prepare=partial(
-                call, "POST", CHANGES, {"changes": [rate_limit("public/default/orders", "mail", 1)]}
-            ),
+            prepare=partial(call, "POST", "configuration/changes", {"changes": [mail_limit]}),
         ),
     )
 
