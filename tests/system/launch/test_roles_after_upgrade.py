@@ -42,9 +42,19 @@ ARGUMENTS = {
 
 NAMESPACE_ADMINS = {"admin", "tenant admin"}
 ADMINS = NAMESPACE_ADMINS | {"topic admin"}
+CONSUMERS = ADMINS | {"consume"}
 GAINS = {
-    "inspectMessages": ADMINS | {"read", "consume"},
+    "cancelQueueJobs": CONSUMERS,
+    "deadLetterBlockedKey": CONSUMERS,
+    "deadLetterQueueJobs": CONSUMERS,
+    "inspectMessages": CONSUMERS | {"read"},
+    "listQueueJobs": ADMINS | set(ON_NAMESPACE),
     "listUnfinishedUploads": ADMINS | {"produce"},
+    "runQueueJobs": CONSUMERS,
+    # These show each caller only what its own grants cover.
+    "exportPeriodReport": set(ROLES),
+    "getPeriodReport": set(ROLES),
+    "listTemporaryGrants": set(ROLES),
 }
 """The roles that can do something new, by endpoint. The changelog must name each."""
 REMOVED = {"setRateLimit", "removeRateLimit"}
