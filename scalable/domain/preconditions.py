@@ -72,6 +72,8 @@ class Guard:
     rivals_within: frozenset[str] = frozenset()
     """The same for the targets below it, such as a namespace's topics."""
     is_deletion: bool = False
+    has_owners: bool = False
+    """The service decides who may make the change. Until it has, a conflict would tell others too much."""
 
     def overlaps(self, ours: tuple[Any, Any], theirs: tuple[Any, Any]) -> bool:
         """Compare two events, each given as its values before and after."""
@@ -88,21 +90,27 @@ def _declare(*actions: str, **options: Any) -> None:
     GUARDS.update(dict.fromkeys(actions, Guard(frozenset(actions), **options)))
 
 
-def _declare_deletion(action: str, *, within: tuple[str, ...] = ()) -> None:
+def _declare_deletion(action: str, *, within: tuple[str, ...] = (), has_owners: bool = False) -> None:
     """A deletion undoes every guarded change of its target."""
     subject, _, _ = action.partition(".")
     rivals = frozenset(rival for rival in GUARDS if rival.startswith(f"{subject}."))
-    GUARDS[action] = Guard(rivals, rivals_within=frozenset(within), is_deletion=True)
+    GUARDS[action] = Guard(rivals, rivals_within=frozenset(within), is_deletion=True, has_owners=has_owners)
 
 
-for _action in {
+_FULLY_RECORDED = {
     *(f"{level}.{each.action}" for each in CHANGEABLE.values() if each.action for level in each.levels),
     "namespace.limits",
-    "pulsar.update",
     "tenant.limits",
-    "user.change",
-    "webhook.update",
-}:
+}
+"""The events of these actions have the whole value. Others leave out secrets."""
+
+
+def is_repetition(action: str, before: Values | None, after: Values | None) -> bool:
+    """Return whether an event has stored the value that was there, as a deployment script does."""
+    return action in _FULLY_RECORDED and before is not None and before == after
+
+
+for _action in {*_FULLY_RECORDED, "pulsar.update", "user.change", "webhook.update"}:
     _declare(_action, list_parts=list_changed_fields)
 
 _declare("grant.set", "grant.remove", "grant.set_temporary", "grant.end", list_parts=_list_grant_kinds)
@@ -125,7 +133,7 @@ GUARDS["topic.acknowledge_loss"] = Guard(frozenset({"topic.loss"}))
 _declare_deletion("namespace.delete", within=("topic.create",))
 _declare_deletion("peer.delete")
 _declare_deletion("pulsar.detach")
-_declare_deletion("subscription.delete")
+_declare_deletion("subscription.delete", has_owners=True)
 _declare_deletion("tenant.delete")
 _declare_deletion("topic.delete", within=("subscription.create",))
 _declare_deletion("user.delete")

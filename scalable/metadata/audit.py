@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from django.db import connection
 from django.db.models import Count, Exists, F, Func, Max, OuterRef, Q, QuerySet, TextField, Value
@@ -69,6 +69,13 @@ class AuditRecord:
     address: str
     token_id: str
     actor_name: str | None = None
+
+
+class Author(NamedTuple):
+    """The credentials with which a change was made."""
+
+    actor: str
+    token_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,9 +211,15 @@ def take_snapshot() -> Snapshot:
 
 
 def list_unseen(
-    snapshot: Snapshot, targets: Collection[str], actions: Collection[str], *, prefix: str = "", limit: int
+    snapshot: Snapshot,
+    targets: Collection[str],
+    actions: Collection[str],
+    *,
+    prefix: str = "",
+    except_by: Author | None = None,
+    limit: int,
 ) -> list[AuditRecord]:
-    """Return the changes that others have committed since a snapshot, newest first."""
+    """Return the changes that other transactions have committed since a snapshot, newest first."""
     has_target = Q(target__startswith=prefix) if prefix else Q(target__in=[*map(_fit_target, targets)])
     # The events in a restored dump have the transaction ids of another server, which may be higher.
     is_later = Q(transaction_id__gte=snapshot.next_id, transaction_id__lt=RawSQL(_NEXT_TRANSACTION, []))
@@ -218,6 +231,9 @@ def list_unseen(
         outcome__in=("requested", "done"),
     )
     rows = rows.exclude(transaction_id=RawSQL(_OWN_TRANSACTION, []))
+    if except_by:
+        rows = rows.exclude(actor=except_by.actor, token_id=except_by.token_id)
+
     # Sorting by the column would let the planner walk through the whole log.
     return [_to_record(row) for row in rows.order_by((F("id") + 0).desc())[:limit]]
 

@@ -4,7 +4,7 @@
 under its locks, so every rival has either committed its event or waits for this transaction.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -15,10 +15,11 @@ from django.db import connection, transaction
 from scalable.domain.configuration.descriptions import describe_rival
 from scalable.domain.errors import ChangeConflict
 from scalable.domain.names import TOPIC_SCHEME
-from scalable.domain.preconditions import CREATIONS, GUARDS, Guard, Snapshot, list_owners
+from scalable.domain.preconditions import CREATIONS, GUARDS, Guard, Snapshot, is_repetition, list_owners
 from scalable.metadata import audit as audit_metadata
-from scalable.metadata.audit import AuditRecord
+from scalable.metadata.audit import AuditRecord, Author
 from scalable.metadata.identity import read_display_names
+from scalable.utils import log_context
 
 MAX_AGE_SECONDS = 30 * 86_400
 """The audit log keeps its events for at least this long."""
@@ -30,8 +31,17 @@ class _Precondition:
     snapshot: Snapshot
     action: str
     guard: Guard | None
+    known_author: Author | None
+    """The caller knows of these changes, although its snapshot has not seen them."""
     is_met: bool = False
     """Set when the change has committed, so that the rest of the request does not conflict with it."""
+
+    def list_unseen(
+        self, targets: Collection[str], actions: Collection[str], *, prefix: str = "", limit: int = MAX_EVENTS
+    ) -> list[AuditRecord]:
+        return audit_metadata.list_unseen(
+            self.snapshot, targets, actions, prefix=prefix, except_by=self.known_author, limit=limit
+        )
 
 
 _current: ContextVar[_Precondition | None] = ContextVar("scalable_precondition", default=None)
@@ -44,7 +54,7 @@ def take_snapshot() -> Snapshot:
 
 @contextmanager
 def require_unchanged(
-    snapshot: Snapshot, *, action: str, target: str, has_rivals: bool = True
+    snapshot: Snapshot, *, action: str, target: str, has_rivals: bool = True, knows_own_changes: bool = False
 ) -> Iterator[None]:
     """Make the changes in this block raise ChangeConflict if they would undo one since the snapshot.
 
@@ -56,10 +66,12 @@ def require_unchanged(
         raise ChangeConflict(change=_format(target), problem=problem)
 
     guard = GUARDS.get(action) if has_rivals else None
-    token = _current.set(_Precondition(snapshot, action, guard))
+    context = log_context.current()
+    known_author = Author(context.actor, context.token_id) if knows_own_changes else None
+    token = _current.set(_Precondition(snapshot, action, guard, known_author))
     try:
         # A deletion may take several transactions, of which only the last is audited.
-        check(action if guard and guard.is_deletion else "", target)
+        check(action if guard and guard.is_deletion and not guard.has_owners else "", target)
         yield
     finally:
         _current.reset(token)
@@ -77,7 +89,7 @@ def check(action: str, target: object, *, before: Any = None, after: Any = None)
     target = str(target)
     owners = list_owners(target)
     actions = {*CREATIONS, *CREATIONS.values()}
-    lifecycle = audit_metadata.list_unseen(precondition.snapshot, owners, actions, limit=MAX_EVENTS)
+    lifecycle = precondition.list_unseen(owners, actions)
     _refuse_namesake(lifecycle)
 
     guard = precondition.guard
@@ -87,7 +99,7 @@ def check(action: str, target: object, *, before: Any = None, after: Any = None)
     if guard.is_deletion and any(event.action in CREATIONS for event in lifecycle):
         return  # It is deleted already, as the service is about to find.
 
-    for event in _list_rivals(precondition.snapshot, guard, target):
+    for event in _list_rivals(precondition, guard, target):
         if guard.overlaps((before, after), (event.before, event.after)):
             change = describe_rival(event.action, event.before, event.after)
             if event.target != target:
@@ -114,7 +126,7 @@ def list_unseen(action: str, target: object) -> list[AuditRecord]:
     precondition = _current.get()
     if precondition is None:
         return []
-    return audit_metadata.list_unseen(precondition.snapshot, [str(target)], [action], limit=MAX_EVENTS)
+    return precondition.list_unseen([str(target)], [action])
 
 
 def _refuse_namesake(events: Sequence[AuditRecord]) -> None:
@@ -129,12 +141,12 @@ def _refuse_namesake(events: Sequence[AuditRecord]) -> None:
             raise explain(_format(event.target), creation, deed, is_gone=True)
 
 
-def _list_rivals(snapshot: Snapshot, guard: Guard, target: str) -> list[AuditRecord]:
-    events = audit_metadata.list_unseen(snapshot, [target], guard.rivals, limit=MAX_EVENTS)
+def _list_rivals(precondition: _Precondition, guard: Guard, target: str) -> list[AuditRecord]:
+    events = precondition.list_unseen([target], guard.rivals)
     if guard.rivals_within:
         prefix = f"{TOPIC_SCHEME}{_format(target)}/"
-        events += audit_metadata.list_unseen(snapshot, [], guard.rivals_within, prefix=prefix, limit=1)
-    return events
+        events += precondition.list_unseen([], guard.rivals_within, prefix=prefix, limit=1)
+    return [event for event in events if not is_repetition(event.action, event.before, event.after)]
 
 
 def _format(target: str) -> str:

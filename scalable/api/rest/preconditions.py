@@ -10,7 +10,7 @@ from scalable.api.rest.waiting import prefers
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.preconditions import Snapshot
 from scalable.services import preconditions
-from scalable.wire.preconditions import PRECONDITION_HEADER, SNAPSHOT_PREFERENCE
+from scalable.wire.preconditions import OTHERS_SUFFIX, PRECONDITION_HEADER, SNAPSHOT_PREFERENCE
 
 
 def take_snapshot(request: Request) -> str | None:
@@ -27,11 +27,15 @@ def enforce(request: Request, endpoint: Endpoint, target: str) -> Iterator[None]
         return
 
     try:
-        snapshot = Snapshot.parse(text)
+        snapshot = Snapshot.parse(text.removesuffix(OTHERS_SUFFIX))
     except ValueError as error:
         raise InvalidParameter(parameter=PRECONDITION_HEADER, value=text[:100], problem=str(error)) from None
 
     with preconditions.require_unchanged(
-        snapshot, action=endpoint.audit, target=target, has_rivals=not endpoint.names_old_value
+        snapshot,
+        action=endpoint.audit,
+        target=target,
+        has_rivals=not endpoint.names_old_value,
+        knows_own_changes=text.endswith(OTHERS_SUFFIX),
     ):
         yield

@@ -31,6 +31,7 @@ from scalable.client.nodes import (
 )
 from scalable.client.proxies import find_proxy
 from scalable.domain.errors import (
+    ChangeConflict,
     IdempotencyKeyBusy,
     InvalidName,
     Throttled,
@@ -107,7 +108,8 @@ class RestClient:
         """Refuse a change in this block that would undo one since the block's first read or preview.
 
         The change then raises `ChangeConflict`, as it does if its resource was deleted and recreated. After
-        a successful change, the next read starts anew.
+        a change or a conflict, the next read starts anew. Until then, further changes depend on the same
+        read, and conflict only with changes that were made with other credentials.
 
         Example:
             ```python
@@ -152,6 +154,8 @@ class RestClient:
                 return response
 
             error = _to_exception(response)
+            if precondition and isinstance(error, ChangeConflict):
+                precondition.has_conflicted = True
             if not isinstance(error, Throttled) or time.monotonic() + error.retry_after_seconds > deadline:
                 raise error
             time.sleep(min(max(error.retry_after_seconds, MIN_BACKOFF_SECONDS), MAX_BACKOFF_SECONDS))

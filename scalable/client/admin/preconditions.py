@@ -5,23 +5,39 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from scalable.wire.preconditions import PRECONDITION_HEADER, SNAPSHOT_HEADER, SNAPSHOT_PREFERENCE
+from scalable.wire.preconditions import (
+    OTHERS_SUFFIX,
+    PRECONDITION_HEADER,
+    SNAPSHOT_HEADER,
+    SNAPSHOT_PREFERENCE,
+)
 
 
 @dataclass(slots=True)
 class Precondition:
-    """The snapshot of a client's first read since its last change."""
+    """The snapshot of a client's first read since its last change or conflict."""
 
     client: object
     snapshot: str | None = None
+    has_changed: bool = False
+    """Whether the client has made a change that the snapshot has not seen."""
+    has_conflicted: bool = False
 
     def list_headers(self, *, is_read: bool) -> dict[str, str]:
+        if is_read:
+            starts_anew = self.snapshot is None or self.has_changed or self.has_conflicted
+            return {"Prefer": SNAPSHOT_PREFERENCE} if starts_anew else {}
+
         if self.snapshot is None:
-            return {"Prefer": SNAPSHOT_PREFERENCE} if is_read else {}
-        return {} if is_read else {PRECONDITION_HEADER: self.snapshot}
+            return {}
+        return {PRECONDITION_HEADER: self.snapshot + (OTHERS_SUFFIX if self.has_changed else "")}
 
     def note_success(self, headers: Mapping[str, str], *, is_read: bool) -> None:
-        self.snapshot = (self.snapshot or headers.get(SNAPSHOT_HEADER)) if is_read else None
+        if not is_read:
+            self.has_changed = True
+        elif snapshot := headers.get(SNAPSHOT_HEADER):
+            self.snapshot = snapshot
+            self.has_changed = self.has_conflicted = False
 
 
 _open: ContextVar[tuple[Precondition, ...]] = ContextVar("scalable_preconditions", default=())

@@ -4,6 +4,7 @@ import pytest
 
 from scalable.client import Admin, AsyncAdmin
 from scalable.domain.errors import ChangeConflict
+from scalable.services.access.authorization import mint_token
 from tests.support.cli import Command
 from tests.support.processes import LiveNode
 
@@ -51,3 +52,32 @@ async def test_block_depends_on_its_first_read_but_not_on_its_own_changes(
                 await admin.delete_topic(TOPIC)
 
         await admin.delete_topic(TOPIC)
+
+
+def test_block_guards_each_change_after_one_read(transactional_db: None, live_node: LiveNode) -> None:
+    with (
+        Admin(live_node.url, live_node.admin_token) as admin,
+        Admin(live_node.url, mint_token(role="admin", token_id="colleague")) as colleague,
+    ):
+        for name in ("first", "second"):
+            admin.create_topic(name)
+
+        with admin.if_unchanged():
+            admin.list_topics("public/default")
+            colleague.delete_topic("second")
+            colleague.create_topic("second")
+
+            admin.set_properties("first", {"state": "retired"})
+            admin.delete_topic("first")
+            for _ in range(2):
+                with pytest.raises(ChangeConflict, match="created it again"):
+                    admin.delete_topic("second")
+
+        with admin.if_unchanged():
+            admin.get_properties("second")
+            colleague.set_properties("second", {"team": "ops"})
+            with pytest.raises(ChangeConflict):
+                admin.set_properties("second", {"tier": "gold"})
+
+            admin.set_properties("second", {**admin.get_properties("second"), "tier": "gold"})
+        assert admin.get_properties("second") == {"team": "ops", "tier": "gold"}

@@ -293,6 +293,28 @@ def test_changes_to_different_fields_are_both_kept(rest: Rest, ann: Rest) -> Non
     succeed(rest, "POST", f"{ORDERS}/quota", {"storageBytes": 2**20}, **informed)
 
 
+def test_repetition_of_the_stored_value_is_no_rival(rest: Rest, ann: Rest) -> None:
+    succeed(rest, "PUT", ORDERS)
+    succeed(ann, "POST", f"{ORDERS}/quota", {"storageBytes": 2**30})
+    seen = look(rest)
+
+    succeed(ann, "POST", f"{ORDERS}/quota", {"storageBytes": 2**30})
+    succeed(rest, "POST", f"{ORDERS}/quota", {"storageBytes": 2**31}, **seen)
+
+
+def test_stale_deletion_tells_only_the_subscriptions_roles_who_changed_it(rest: Rest, ann: Rest) -> None:
+    billing = f"{ORDERS}/subscriptions/billing"
+    succeed(rest, "PUT", ORDERS)
+    for role in ("billing", "stranger"):
+        succeed(rest, "POST", f"/admin/v2/namespaces/public/default/permissions/{role}", ["consume"])
+    succeed(Rest("billing"), "PUT", billing)
+    seen = look(rest)
+
+    succeed(ann, "POST", f"{billing}/skip-all")
+    assert Rest("stranger").error("DELETE", billing, **seen) == (403, "subscription_forbidden")
+    assert Rest("billing").error("DELETE", billing, **seen) == CONFLICT
+
+
 @pytest.mark.parametrize(
     ("path", "body", "stale_requests"),
     [
