@@ -411,6 +411,11 @@ def record_seek(locked: SubscriptionRecord) -> None:
     prepared.execute("SELECT segment_record_seek(%s::bigint, %s::text)", [locked.incarnation, locked.name])
 
 
+def read_seek_id(subscription_id: int) -> int:
+    """Return a number that changes whenever a cursor of the subscription is reset."""
+    return Subscription.objects.filter(pk=subscription_id).values_list("seek_id", flat=True).first() or 0
+
+
 def write_type(subscription_id: int, kind: SubscriptionType) -> SubscriptionRecord:
     """Change the type of a locked subscription, in a new generation."""
     Subscription.objects.filter(pk=subscription_id).update(type=kind.value, exclusive=False, was_shared=True)

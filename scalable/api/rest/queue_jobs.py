@@ -24,6 +24,7 @@ from scalable.domain.capabilities import Capability
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.claimants import to_client_id, to_name
 from scalable.domain.subscriptions.queue_jobs import JobCount, JobState, QueueJobs
+from scalable.domain.unix_times import refuse_seconds
 from scalable.metadata.clock import MAX_TIME_MS
 from scalable.node.limits import Throttle
 from scalable.services import audited_reads
@@ -162,6 +163,10 @@ class JobSelectionBody(Body):
     cursor: str | None = None
 
     def to_selection(self) -> Selection:
+        # A start in seconds would select the whole backlog.
+        refuse_seconds("sinceMs", self.since_ms or 0)
+        refuse_seconds("untilMs", self.until_ms or 0)
+
         conditions = parse_conditions("field", self.field), parse_conditions("property", self.property)
         filters = Filters(key=self.key, since_ms=self.since_ms, until_ms=self.until_ms)
         ids = sorted({(job.segment_id, job.offset) for job in self.jobs or ()})

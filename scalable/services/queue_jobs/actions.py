@@ -183,6 +183,7 @@ class JobAction:
             subscription_id=self._record.subscription_id,
         )
         subscriptions.check_type(locked, SubscriptionType.QUEUE)
+        self._search.require_no_reset()
         return locked
 
     def _lock_cursors(self, jobs: Sequence[QueueJobs]) -> dict[SegmentKey, Ranges]:

@@ -19,7 +19,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges, count_offsets, merge_ranges
 from scalable.domain.subscriptions.pending import Location
 from scalable.domain.subscriptions.queue_jobs import JobState, QueueJobs
-from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord, read_seek_id
 from scalable.metadata.timelines import current_timeline
 from scalable.services.decoding import Scan
 from scalable.services.messages.browse import BATCH_SECONDS, Cursor, Filters, MatchBatch, invalid_cursor
@@ -35,6 +35,7 @@ from scalable.utils.limited_process import LimitedProcess, LimitExceeded
 
 RANGES_PER_QUERY = 1_000
 MAX_QUERIES = 20
+WAS_RESET = "the subscription has been reset since the jobs were counted, so count them again"
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=maxsize)]
 
@@ -54,8 +55,9 @@ class Selection:
 
     @property
     def checksum(self) -> int:
-        """The times are left out. They have only chosen the first cursor's offsets, and may be ages."""
-        conditions = sorted(self.ids), self.state, self.filters.key, self.search.to_json()
+        """The times' values are left out. They have chosen the first cursor's offsets, and may be ages."""
+        has_times = self.filters.since_ms is not None, self.filters.until_ms is not None
+        conditions = sorted(self.ids), self.state, self.filters.key, has_times, self.search.to_json()
         return zlib.crc32(msgspec.json.encode(conditions))
 
 
@@ -64,6 +66,7 @@ class _JobCursor(Cursor, frozen=True, array_like=True):
 
     timeline: _Number
     subscription_id: int
+    seek_id: int
     checksum: int
     spans: dict[_Number, tuple[_Number, _Number]]
 
@@ -85,6 +88,7 @@ class JobSearch:
         self._record = record
         self._selection = selection
         self._timeline = current_timeline()
+        self._seek_id = read_seek_id(record.subscription_id)
 
         self._offsets = self._select(self._read_spans() if cursor is None else self._resume(cursor))
         self._position: Location = (0, 0)
@@ -97,12 +101,13 @@ class JobSearch:
         if self._selection.ids:
             return {segment_id: (0, maxsize) for segment_id, _ in self._selection.ids}
 
+        # The cursors come first. Otherwise the children of a split in between would have no times.
+        cursors = storage.backlogs(incarnation=incarnation, subscription=self._record.name, exact=False)
         filters = self._selection.filters
         starts, ends = (
             {} if time_ms is None else storage.offsets_at(incarnation=incarnation, time_ms=time_ms, kept=True)
             for time_ms in (filters.since_ms, filters.until_ms)
         )
-        cursors = storage.backlogs(incarnation=incarnation, subscription=self._record.name, exact=False)
         return {
             cursor.segment_id: (
                 max(cursor.position, starts.get(cursor.segment_id, 0)),
@@ -117,6 +122,8 @@ class JobSearch:
             raise invalid_cursor(text, "it is for another subscription, or for a deleted one of this name")
         if cursor.checksum != self._selection.checksum:
             raise invalid_cursor(text, "repeat the selection of the request that returned it")
+        if cursor.seek_id != self._seek_id:
+            raise invalid_cursor(text, WAS_RESET)
 
         if cursor.timeline != self._timeline:
             # After a restore of the database, other jobs can have these offsets.
@@ -128,6 +135,11 @@ class JobSearch:
                 positions=ends,
             )
         return cursor.spans
+
+    def require_no_reset(self) -> None:
+        """A reset makes finished jobs wait again, at offsets that the search covers but has not counted."""
+        if read_seek_id(self._record.subscription_id) != self._seek_id:
+            raise invalid_cursor(self.start_cursor, WAS_RESET)
 
     def _select(self, spans: dict[int, tuple[int, int]]) -> dict[int, Ranges]:
         """Return the offsets to search, by ascending segment id."""
@@ -165,7 +177,7 @@ class JobSearch:
             segment_id: (runs[0][0], runs[-1][1]) for segment_id, runs in self._list_unsearched().items()
         }
         return _JobCursor(
-            self._timeline, self._record.subscription_id, self._selection.checksum, spans
+            self._timeline, self._record.subscription_id, self._seek_id, self._selection.checksum, spans
         ).encode()
 
     def stop_at(self, location: Location) -> None:

@@ -229,7 +229,15 @@ def test_cancellation_leaves_running_jobs_unless_it_includes_them(mixed: Queue, 
 
 
 @pytest.mark.parametrize(
-    "body", [{}, {"text": ""}, {"jobs": []}, {"feild": ["id=1"]}, {"includeRunning": True}]
+    "body",
+    [
+        {},
+        {"text": ""},
+        {"jobs": []},
+        {"feild": ["id=1"]},
+        {"includeRunning": True},
+        {"sinceMs": LATER_MS // 1_000},
+    ],
 )
 def test_slip_does_not_select_the_whole_backlog(mixed: Queue, rest: Rest, body: object) -> None:
     assert rest.error("POST", f"{QUEUE}/jobs/cancel", body)[0] == 400
@@ -317,6 +325,29 @@ def test_reset_forgets_errors_and_a_new_subscription_refuses_the_cursor(mixed: Q
     rest.call("DELETE", QUEUE)
     rest.call("PUT", f"{QUEUE}?type=QUEUE")
     assert rest.error("POST", f"{QUEUE}/jobs/cancel", body) == (400, "invalid_parameter")
+
+
+def test_action_leaves_the_jobs_that_a_reset_has_brought_back(
+    queue: Queue, rest: Rest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue.publish("a", "b", "c")
+    queue.act("cancel", [1, 2])
+    preview = queue.request("cancel?preview=true", all=True)
+    assert preview["changed"] == 1
+
+    path, refusal = f"{QUEUE}/jobs/cancel", (400, "invalid_parameter")
+    assert rest.error("POST", path, {"sinceMs": LATER_MS, "cursor": preview["startCursor"]}) == refusal
+    rest.call("POST", f"{QUEUE}/seek?timestamp=0")
+    assert rest.error("POST", path, {"all": True, "cursor": preview["startCursor"]}) == refusal
+
+    # This reset comes between the search and the lock.
+    def reset(*_: object) -> bool:
+        execute("UPDATE scalable_subscription SET seek_id = seek_id + 1", [])
+        return True
+
+    monkeypatch.setattr(actions.JobAction, "_approach", reset)
+    assert rest.error("POST", path, {"all": True}) == refusal
+    assert queue.count() == [3, 0, 0, 0]
 
 
 def test_job_stays_if_its_dead_letter_is_refused(mixed: Queue, rest: Rest) -> None:
