@@ -82,9 +82,11 @@ async def test_cancellation_of_a_search_is_stopped_and_continued(console: Consol
 
     await console.open_topic("orders", "subscriptions")
     await page.get_by_role("button", name="Cancel matching…").click()
+    await expect(dialog.get_by_label("to confirm")).to_be_visible()  # It would take the whole backlog.
     await dialog.get_by_label("JSON field").fill("source=backfill")
     await expect(dialog).to_contain_text("3,000 jobs will be cancelled")
-    await dialog.get_by_label("to confirm").fill("mailers")
+    await dialog.get_by_label("JSON field").press("Enter")
+    await expect(dialog.locator("[type=submit]")).to_be_enabled()
     send(console, 7, "backfill")
 
     has_stopped = asyncio.Event()

@@ -89,6 +89,16 @@ function searchFields(verb, state) {
   ];
 }
 
+/** Whether the user has narrowed the jobs down by more than their state. @param {Record<string, any>} values */
+const hasCondition = ({ state: _, ...conditions }) =>
+  Object.values(conditions).some((value) => value !== undefined);
+
+/** In a search field, people press Enter to search. That must not change the jobs. @param {KeyboardEvent} event */
+function ignoreEnterInSearch(event) {
+  const isInSearch = event.target instanceof HTMLInputElement && event.target.closest("fieldset");
+  if (event.key === "Enter" && isInSearch) event.preventDefault();
+}
+
 /** @param {Record<string, any>} body */
 function toArguments(body) {
   const toText = (/** @type {string} */ name) =>
@@ -237,7 +247,8 @@ export function openJobAction(verb, { topic, subscription, state, job }) {
     permission: "consume",
     scope: topic,
     danger: verb === "cancel",
-    confirmText: () => (verb === "cancel" && plan.count > 1 ? subscription : null),
+    confirmText: (values) =>
+      verb === "cancel" && plan.count > 1 && !hasCondition(values) ? subscription : null,
     preview: (values) => preview(values).catch((error) => askForDeadLetterTopic(error, dialog)),
     isRefused: () => plan.count === 0,
     request: (values) => request(values, null),
@@ -253,5 +264,6 @@ export function openJobAction(verb, { topic, subscription, state, job }) {
     send,
     onSuccess: report,
   });
+  dialog.addEventListener("keydown", ignoreEnterInSearch);
   const showProgress = addProgress(dialog);
 }
