@@ -9,6 +9,7 @@ from playwright.async_api import expect
 
 from scalable.client import AsyncQueueConsumer, AsyncStreamConsumer, Message, Worker
 from scalable.models import AttachedCluster
+from scalable.pulsar.client import import_pulsar
 from tests.support.console import Console
 from tests.support.rest.changes import CHANGES, rate_limit
 from tests.support.rest.client import Rest
@@ -132,6 +133,32 @@ async def test_hung_queue_consumer_is_disconnected_from_its_problem(console, app
             await expect(page.get_by_role("dialog")).to_contain_text("1 unacknowledged message will go")
             await page.locator("dialog [type=submit]").click()
             assert (await namesake.receive(TIMEOUT_SECONDS)).key == "customer"
+
+
+@pytest.mark.pulsar
+async def test_hung_shared_consumer_is_disconnected_from_its_problem(console, application):
+    page, node, pulsar = console.page, console.node, import_pulsar()
+    console.call("PUT", f"{ORDERS}/subscriptions/mail?type=QUEUE")
+    await application.send(["customer", "prefetched"])
+
+    client = pulsar.Client(node.binary_url, pulsar.AuthenticationToken(node.admin_token))
+    try:
+        hung = await asyncio.to_thread(
+            client.subscribe, "orders", "mail", pulsar.ConsumerType.Shared, consumer_name="apache"
+        )
+        await asyncio.to_thread(hung.receive, TIMEOUT_SECONDS * 1_000)
+        async with AsyncQueueConsumer(node.url, "orders", "mail", node.admin_token) as healthy:
+            await console.open("/topics/public/default/orders/subscriptions?subscription=mail&jobs=running")
+            banner = page.locator(".problem", has_text="Consumer apache has held job 0:0")
+            await expect(banner).to_be_visible()
+            await console.screenshot("hung-shared-consumer")
+
+            await banner.get_by_role("button", name="Disconnect").click()
+            await expect(page.get_by_role("dialog")).to_contain_text("2 unacknowledged messages will go")
+            await page.locator("dialog [type=submit]").click()
+            assert (await healthy.receive(TIMEOUT_SECONDS)).key == "customer"
+    finally:
+        await asyncio.to_thread(client.close)
 
 
 async def test_subscription_starts_and_resets_at_another_position(
