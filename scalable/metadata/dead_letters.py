@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from datetime import datetime
 
-from django.db.models import BigIntegerField, F, OuterRef, Q, QuerySet, Subquery, TextField, Value
+from django.db.models import BigIntegerField, Case, F, OuterRef, Q, QuerySet, Subquery, TextField, Value, When
 from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Concat, Replace
 
@@ -24,6 +24,7 @@ from scalable.models import Installation, Problem, Subscription, Topic
 IS_DECLARED = Q(name__endswith=TOPIC_SUFFIX) | Q(properties__contains={TOPIC_PROPERTY: "true"})
 """As in `dead_letters.is_declared`."""
 IS_DEAD_LETTER_TOPIC = IS_DECLARED | Q(has_dead_letters=True)
+SEVERAL_SOURCES = ""
 
 Handlers = Mapping[str, Mapping[int, int]]
 """The subscriptions whose acknowledgements handle a dead letter, by name.
@@ -72,8 +73,18 @@ def mark_topic(incarnation: int) -> None:
     Topic.objects.filter(pk=incarnation).exclude(IS_DEAD_LETTER_TOPIC).update(has_dead_letters=True)
 
 
-def record_failed_messages(incarnation: int) -> None:
-    Topic.objects.filter(pk=incarnation, has_failed_messages=False).update(has_failed_messages=True)
+def record_failed_messages(incarnation: int, sources: Collection[TopicName]) -> None:
+    """`sources` are the topics on which the messages failed, as far as those are known."""
+    topic = Topic.objects.filter(pk=incarnation)
+    if not sources:
+        topic.filter(has_failed_messages=False).update(has_failed_messages=True)
+        return
+
+    path = next(iter(sources)).path if len(sources) == 1 else SEVERAL_SOURCES
+    source = Case(When(failure_source=None, then=Value(path)), default=Value(SEVERAL_SOURCES))
+    topic.exclude(failure_source__in=[path, SEVERAL_SOURCES]).update(
+        has_failed_messages=True, failure_source=source
+    )
 
 
 def has_failed_messages(incarnation: int) -> bool:

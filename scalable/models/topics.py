@@ -65,7 +65,8 @@ class Topic(models.Model):
     dead-letter topic that was created although a limit had been reached. `has_failed_messages` says that a
     producer has sent it messages that failed elsewhere, as also happens to a retry topic. `has_dead_letters`
     marks it as a dead-letter topic, although neither its name nor its properties do. `checked_offsets` say
-    how far its older messages were searched for failed ones, by segment id.
+    how far its older messages were searched for failed ones, by segment id. `failure_source` is the path of
+    the topic on which they failed. It is empty if there are several, and null if none is known.
     """
 
     namespace = models.ForeignKey(Namespace, on_delete=models.PROTECT, related_name="topics")
@@ -103,6 +104,7 @@ class Topic(models.Model):
     has_failed_messages = models.BooleanField(db_default=False)
     has_dead_letters = models.BooleanField(db_default=False)
     checked_offsets = models.JSONField(null=True)
+    failure_source = models.TextField(null=True)
 
     class Meta:
         constraints = [

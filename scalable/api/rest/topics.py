@@ -59,7 +59,6 @@ from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.properties import KEPT_PROPERTIES, Properties, merge_properties
 from scalable.domain.reports.capacity import Activity
 from scalable.domain.retention import resolve
-from scalable.domain.subscriptions.dead_letters import is_dead_letter_topic
 from scalable.metadata.contacts import read_contacts
 from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.topics import ListedStats
@@ -350,7 +349,7 @@ class PropertiesQuery(Query):
 def get_properties(topic: TopicName, query: PropertiesQuery) -> Properties:
     """Get a topic's properties."""
     record = topics.get_topic(name=topic)
-    if not (query.inherited and is_dead_letter_topic(topic)):
+    if not query.inherited:
         return dict(record.properties)
 
     contact = read_contacts([record.incarnation]).get(record.incarnation, Contact())

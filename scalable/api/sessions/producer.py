@@ -251,10 +251,10 @@ class BaseProducerSession(Lifetime):
             return
 
         if first := next((found.batch for found in batches if isinstance(found, Accepted)), None):
-            check = partial(failed_messages.has_failed_message, self.topic, [first.payload])
-            is_announced = self.producer.startswith(PRODUCER_PREFIX)
-            if is_announced or await decoding.run(check, size_bytes=first.header.uncompressed_bytes):
-                await node.call(failed_messages.record, self.incarnation)
+            find_origins = partial(failed_messages.find_origins, self.topic, [first.payload])
+            origins = await decoding.run(find_origins, size_bytes=first.header.uncompressed_bytes)
+            if origins or self.producer.startswith(PRODUCER_PREFIX):
+                await node.call(failed_messages.record, self.incarnation, origins, self.subject)
             self._has_inspected = True
 
     async def _watch_topic(self) -> None:

@@ -140,7 +140,7 @@ def _store(
     request = AppendRequest(topic.incarnation, batches)
     if subject is not None:
         request = replace(request, role=subject.role, mapped_roles=subject.mapped_roles)
-    failed_messages.check_request(topic.name, request)
+    failed_messages.check_request(topic.name, request, subject)
 
     def describe(results: Sequence[AppendResult]) -> Published:
         return Published(topic.incarnation, _list_message_ids(routes, batches, results), frames)

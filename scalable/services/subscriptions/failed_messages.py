@@ -8,12 +8,15 @@ are *unchecked* until they are read, which happens once, and only if the answer 
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import astuple
 
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import BatchInvalid, SegmentStoreMissing, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import ORIGINAL_TOPIC, PULSAR_TOPIC, original_topic
 from scalable.metadata import dead_letters, topics
 from scalable.metadata.clock import milliseconds
+from scalable.services.access.authorization import has_permission
 from scalable.services.decoding import Scan
 from scalable.services.subscriptions.counting import read_batches
 from scalable.storage.registry import get_storage
@@ -25,25 +28,36 @@ from scalable.wire.records.slices import contains_any
 ORIGIN_NAMES = (ORIGINAL_TOPIC.encode(), PULSAR_TOPIC.encode())
 
 
-def has_failed_message(topic: TopicName | None, payloads: Iterable[bytes]) -> bool:
+def find_origins(topic: TopicName | None, payloads: Iterable[bytes]) -> set[TopicName]:
+    """Return the other topics on which messages say that they failed. Two are enough to stop."""
+    origins: set[TopicName] = set()
     for payload in payloads:
         with suppress(BatchInvalid):
             header = decode_header(payload)
             if contains_any(header, payload, ORIGIN_NAMES):
-                origins = map(original_topic, decode_columns(header, payload).properties)
-                if any(origin not in {None, topic} for origin in origins):
-                    return True
-    return False
+                for origin in map(original_topic, decode_columns(header, payload).properties):
+                    if origin is not None and origin != topic:
+                        origins.add(origin)
+                    if len(origins) > 1:
+                        return origins
+    return origins
 
 
-def record(incarnation: int) -> None:
-    dead_letters.record_failed_messages(incarnation)
+def record(incarnation: int, origins: Iterable[TopicName], writer: Subject | None) -> None:
+    """Only a consumer of an origin is believed, or any producer could learn the owner of any topic."""
+    sources = [
+        origin
+        for origin in origins
+        if writer
+        and has_permission(subject=writer, permission=Permission.CONSUME, scope=Scope(*astuple(origin)))
+    ]
+    dead_letters.record_failed_messages(incarnation, sources)
 
 
-def check_request(topic: TopicName, request: AppendRequest) -> None:
+def check_request(topic: TopicName, request: AppendRequest, writer: Subject | None = None) -> None:
     """Call this before the transaction that stores the request, so that retention is never ahead of it."""
-    if has_failed_message(topic, (batch.payload for batch in request.batches)):
-        record(request.incarnation)
+    if origins := find_origins(topic, (batch.payload for batch in request.batches)):
+        record(request.incarnation, origins, writer)
 
 
 def recognize_topic(incarnation: int, offsets: Mapping[int, range], *, seconds: float) -> dict[int, int]:
@@ -81,7 +95,7 @@ def _check_stored(
 
         while offset < end and (not advanced or time.monotonic() < deadline):
             payloads, offset = _read_page(key, range(offset, end))
-            if has_failed_message(topic, payloads):
+            if find_origins(topic, payloads):
                 return None
             advanced[segment_id] = offset
 

@@ -6,16 +6,17 @@ import pytest
 from django.db.models import F
 from django.test import Client
 
-from scalable.domain.access import Permission
+from scalable.domain.access import Permission, Scope
 from scalable.domain.contacts import to_link
 from scalable.domain.webhooks import build_payload
 from scalable.metadata.clock import database_now
 from scalable.models import Problem, ReplicationSource, Topic, TopicWriter
+from scalable.services.access import grants
 from scalable.services.dependents import writes
 from scalable.services.diagnosis import runs
 from tests.support.problems import PROBLEMS, Runs, finding
 from tests.support.rest.changes import apply, change
-from tests.support.rest.client import NAMESPACE
+from tests.support.rest.client import NAMESPACE, Rest
 
 RUNBOOK = "https://wiki.example/orders?a=1&b=2"
 
@@ -111,6 +112,26 @@ def test_problem_has_the_contact_of_its_topic_or_of_a_dead_letter_topics_source(
 
     rest.call("PUT", f"{NAMESPACE}/orders/properties", {"owner": "Payments"})
     assert read_contacts()["orders-eu-billing-DLQ"] == ("Payments", None)
+
+
+def test_dead_letter_topic_of_any_name_has_the_contact_of_its_only_source(rest):
+    create(rest, "orders", owner="Shop")
+    create(rest, "refunds", owner="Payments")
+    create(rest, "failures", **{"dead-letter-topic": "true"})
+    create(rest, "archive")
+    for role, actions in {"worker": ["produce", "consume"], "writer": ["produce"]}.items():
+        grants.grant(scope=Scope("public"), role=role, actions=actions, actor="test")
+
+    def fail(role, source, target="failures"):
+        letter = {"value": "v", "properties": {"original-topic": f"topic://public/default/{source}"}}
+        assert Rest(role).call("POST", f"{NAMESPACE}/{target}/messages", [letter]).status_code == 200
+        return rest.json(f"{NAMESPACE}/{target}/properties?inherited=true").get("owner")
+
+    assert fail("writer", "refunds") is None
+    assert fail("worker", "orders", "archive") is None
+    assert fail("worker", "orders") == fail("worker", "orders") == "Shop"
+    assert fail("worker", "refunds") is None
+    assert fail("worker", "orders") is None
 
 
 @pytest.mark.parametrize(
