@@ -83,9 +83,10 @@ def list_queue_jobs(
     topic: TopicName, subscription: str, query: QueueJobsQuery, subject: Subject
 ) -> rest.QueueJobPage:
     """Count a queue's ready, running, retrying and scheduled jobs, and list those of one state."""
+    scope = Scope(*astuple(topic))
     throttle = Throttle.for_delivery(topic)
     if query.content:
-        authorization.require(subject=subject, permission=Permission.READ, scope=Scope(*astuple(topic)))
+        authorization.require(subject=subject, permission=Permission.READ, scope=scope)
         throttle.admit()
 
     page = queue_jobs.list_jobs(
@@ -101,6 +102,15 @@ def list_queue_jobs(
         spend_on_records(throttle, records, max_value_bytes=VALUE_BYTES)
         audited_reads.record_read(name=topic, operation="listQueueJobs")
 
+    jobs = [
+        _serialize_job(job, page.messages.get((job.segment_id, job.first)), with_error=query.content)
+        for job in page.jobs
+    ]
+    # A due time can identify a masked message, whose segment would then test a guess of its hidden key.
+    if not authorization.has_permission(subject=subject, permission=Permission.READ, scope=scope):
+        for job in jobs:
+            job["segmentId"] = job["offset"] = None
+
     end = query.offset + query.limit
     is_cut_off = page.has_more and end > MAX_LIST_OFFSET
     return {
@@ -110,10 +120,7 @@ def list_queue_jobs(
             "retrying": _serialize_count(page.counts["retrying"]),
             "scheduled": _serialize_count(page.counts["scheduled"]),
         },
-        "jobs": [
-            _serialize_job(job, page.messages.get((job.segment_id, job.first)), with_error=query.content)
-            for job in page.jobs
-        ],
+        "jobs": jobs,
         "nextOffset": end if page.has_more and not is_cut_off else None,
         "complete": page.is_complete and not is_cut_off,
     }

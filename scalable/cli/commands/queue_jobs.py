@@ -92,7 +92,7 @@ def _to_row(job: rest.QueueJob) -> dict[str, Any]:
     key = job["message"]["key"] if job["message"] else None
     return {
         **job,
-        "job": f"{job['segmentId']}:{job['offset']}",
+        "job": "(hidden)" if job["offset"] is None else f"{job['segmentId']}:{job['offset']}",
         "due": format_timestamp(job["dueAtMs"]),
         "heldSince": format_timestamp(job["heldSinceMs"]),
         "key": repr(abbreviate_key(key)) if key else key,

@@ -38,10 +38,11 @@ class QueueJob(TypedDict):
     A running job has no `dueAtMs`, but a `consumer`, which has held it since `heldSinceMs` if that is known.
     It is `reserved` if an open transaction has acknowledged it. `mayRun` marks a waiting job whose last
     handler may not have ended yet. `lastError` and `message` are null unless the request asks for `content`.
+    `segmentId` and `offset` are null for a caller without the read permission.
     """
 
-    segmentId: int
-    offset: int
+    segmentId: int | None
+    offset: int | None
     state: QueueJobState
     dueAtMs: int | None
     attempts: int

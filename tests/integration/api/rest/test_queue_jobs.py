@@ -147,13 +147,15 @@ def test_renewal_keeps_the_time_of_the_claim(queue: Queue, rest: Rest) -> None:
     queue.fail(0)
 
 
-def test_errors_keys_and_values_need_the_read_permission(mixed: Queue) -> None:
+def test_ids_errors_keys_and_values_need_the_read_permission(mixed: Queue) -> None:
     for role, action in ("viewer", "inspect"), ("reader", "read"):
         grants.grant(scope=Scope("public"), role=role, actions=[action], actor="test")
     retrying = f"{QUEUE}/jobs?state=retrying"
 
     page = Rest("viewer").json(retrying)
     assert (len(page["jobs"]), "secret" in str(page)) == (1, False)
+    assert (page["jobs"][0]["segmentId"], page["jobs"][0]["offset"]) == (None, None)
+    assert Rest("reader").json(retrying)["jobs"][0]["segmentId"] == 0
     assert Rest("viewer").error("GET", f"{retrying}&content=true") == (403, "forbidden")
 
     assert "secret error" in str(Rest("reader").json(f"{retrying}&content=true"))

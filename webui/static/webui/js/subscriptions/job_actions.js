@@ -119,7 +119,7 @@ function toArguments(body) {
  */
 export function openJobAction(verb, { topic, subscription, state, job }) {
   const { title, command, effect, done } = VERBS[verb];
-  const id = job && { segmentId: job.segmentId, offset: job.offset };
+  const id = job && /** @type {Api.MessageId} */ ({ segmentId: job.segmentId, offset: job.offset });
   const controls = h("span", { class: "contents" });
 
   // The preview fixes the cursor, so no later job is included. After an error, the action goes on from it.

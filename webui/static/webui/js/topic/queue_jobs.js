@@ -75,8 +75,13 @@ function actionsCell(job) {
 }
 
 /** @param {Api.QueueJob} job */
+const jobId = ({ segmentId, offset }) =>
+  segmentId === null || offset === null ? null : messageId({ segmentId, offset });
+
+/** @param {Api.QueueJob} job */
 function jobCell(job) {
-  const id = messageId(job);
+  const id = jobId(job);
+  if (id === null) return pill("Needs read");
   if (!job.message) return id;
   const link = h("a", { href: topic.url("messages", { message: id }) }, id);
   return [
@@ -153,7 +158,8 @@ async function load(/** @type {import("../kit/table.js").TableQuery} */ { limit,
   const query = { state, content: can("read"), limit, offset };
   const page = await api.get(topic.subscriptionPath(shown.name, "jobs"), query);
   const { jobs: total, exact: totalExact } = page.counts[state];
-  return { ...page, state, rows: page.jobs, total: Math.max(total, offset + page.jobs.length), totalExact };
+  const rows = page.jobs.map((job, index) => ({ ...job, rowKey: jobId(job) ?? index }));
+  return { ...page, state, rows, total: Math.max(total, offset + page.jobs.length), totalExact };
 }
 
 const createTable = () =>
@@ -164,9 +170,9 @@ const createTable = () =>
     pageSize: 8,
     intervalMs: 5000,
     dependsOn: ["jobs"],
-    key: (row) => messageId(row),
+    key: (row) => row.rowKey,
     onShow: (page) => "counts" in page && showCounts(/** @type {any} */ (page)),
-    /** @type {import("../kit/table.js").Column<Api.QueueJob>[]} */
+    /** @type {import("../kit/table.js").Column<Api.QueueJob & {rowKey: string|number}>[]} */
     columns: [
       { label: "Job", fullText: (row) => row.message?.key ?? "", cell: jobCell },
       { label: "Due, or held by", cell: timeCell },
