@@ -71,6 +71,7 @@ def inspect_messages(topic: TopicName, query: InspectQuery, subject: Subject) ->
 
     fields = parse_conditions("field", query.field)
     request = MaskedRequest(
+        subject=subject,
         search=Search(query.text, fields, parse_conditions("property", query.property)),
         count=query.count,
         key=query.key,

@@ -122,7 +122,7 @@ def _read_page(topic: topics.TopicRecord, rule: TopicRule, request: MaskedReques
         scan.resume_at(position, request.cursor, retained)
     remaining_before = scan.remaining
 
-    schemas = CertainSchemas(topic.name)
+    schemas = CertainSchemas(topic.name, request.subject)
 
     def answer(question: SchemaKey | TopicName | None) -> Any:
         return schemas.read(question) if isinstance(question, tuple) else rule.for_origin(question)

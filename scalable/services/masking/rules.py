@@ -5,16 +5,18 @@ them. They therefore only narrow what the settings and the subscriptions allow.
 """
 
 from contextlib import suppress
+from dataclasses import astuple
 from functools import cached_property, reduce
 from operator import and_
 
-from scalable.domain.access import Permission
+from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.visible_fields import NOTHING, VisibleFields
 from scalable.metadata import visible_fields
+from scalable.services.access import authorization
 from scalable.services.masking.matcher import OriginRule
 from scalable.services.messages.decoder import TEXT_SCHEMAS, DecodedValue, SchemaKey
 from scalable.services.messages.values import WriterSchemas
@@ -103,9 +105,6 @@ class TopicRule:
 class CertainSchemas(WriterSchemas):
     """Never guesses a dead letter's schema. Another version could give a hidden field a visible name."""
 
-    def __init__(self, name: TopicName) -> None:
-        super().__init__(name, None)
-
     def _read(self, key: SchemaKey) -> Schema | DecodedValue:
         schema = super()._read(key)
         _, original = key
@@ -116,5 +115,14 @@ class CertainSchemas(WriterSchemas):
         return schema if is_certain else UNKNOWN_SCHEMA
 
     def _may_follow(self, topic: TopicName, permission: Permission) -> bool:
-        """The result is masked, so it is the same for every caller, and for a preview."""
+        """The result is masked, so following an origin usually needs no permission there."""
+        # Whoever can write a dead letter could put a guess of the original into it. It would be decoded
+        # only if the guess is right.
+        if permission is Permission.READ and any(map(self._may_produce, (self._name, topic))):
+            return super()._may_follow(topic, permission)
         return dead_letters.may_follow(self._name, topic)
+
+    def _may_produce(self, topic: TopicName) -> bool:
+        assert self._subject is not None
+        scope = Scope(*astuple(topic))
+        return authorization.has_permission(subject=self._subject, permission=Permission.PRODUCE, scope=scope)

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import msgspec
 from cachetools import TTLCache
 
+from scalable.domain.access import Subject
 from scalable.domain.names import TopicName
 from scalable.metadata.timelines import current_timeline
 from scalable.services.decoding import Scan
@@ -42,6 +43,7 @@ _random = random.SystemRandom()
 class MaskedRequest:
     """`proposed` is as in `TopicRule`. The times bound the storage time [since, until)."""
 
+    subject: Subject
     search: Search
     count: int
     key: str | None = None
@@ -214,7 +216,8 @@ class MaskedScan(PageScan):
 
     def _identify(self, open_run: OpenRun) -> object:
         selection = msgspec.msgpack.encode([self._selection, open_run.ends, open_run.checksum])
-        return current_timeline(), self.topic.incarnation, self.rule.usual, selection
+        roles = self.request.subject.roles  # They decide which dead letters are decoded.
+        return current_timeline(), self.topic.incarnation, self.rule.usual, roles, selection
 
     def _match(
         self, batch: BatchSummary, match: _MatchBatch, budget: Scan, count: int

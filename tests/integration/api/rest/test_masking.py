@@ -299,6 +299,24 @@ def test_dead_letter_is_never_decoded_with_a_guessed_schema():
     assert sorted(read_values("failures")) == ['{"status":"paid"}', '{"status":"paid"}', "{}"]
 
 
+@pytest.mark.parametrize("writable", ["orders", "failures"])
+def test_role_that_also_produces_cannot_test_a_guess_with_a_dead_letter(writable):
+    apply(change("", "visibleFields", ["value.status"]))
+    definition = json.dumps(record("Order", mail="string", status="string"))
+    for topic in ("orders", "failures"):
+        make_inspected(topic)
+    apply(change(writable, "grant", ["produce"], role="support"))
+    register("orders", "AVRO", definition)
+
+    right, wrong = (encode_avro(definition, {"mail": mail, "status": "paid"}) for mail in ("ada", "grace"))
+    publish("orders", binary(right, schemaVersion=0))
+    origin = {"original-topic": "topic://public/default/orders", "original-message-id": "0:0"}
+    publish("failures", binary(right, properties=origin), binary(wrong, properties=origin))
+
+    assert read_values("failures") == ["{}", "{}"]
+    assert sorted(read_values("failures", "admin")) == ['{"status":"paid"}', "{}"]
+
+
 # Two topics that differ only in hidden parts
 
 WORDS = ["paid", "open", "ada", "7", "grace"]
