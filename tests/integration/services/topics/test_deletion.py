@@ -115,6 +115,13 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     grants.grant(
         scope=Scope(name.tenant, name.namespace, name.name), role="r", actions=["produce"], actor=ACTOR
     )
+    grants.grant_temporarily(
+        scope=Scope(name.tenant, name.namespace, name.name),
+        role="r",
+        actions=["read"],
+        seconds=3600,
+        subject=Subject(ACTOR, superuser=True),
+    )
     register_schema(topic=name, schema=Schema(SchemaType.STRING), role=ACTOR)
     start_commit_timestamps(name=name)
     write_pauses.pause(name=name, roles=["importer"], until_ms=None, reason=None, subject=Subject(ACTOR))
