@@ -133,6 +133,8 @@ class JobAction:
             )
         if self._include_running:
             warnings.append("A consumer that has such a job is not stopped, and may still finish it.")
+        if self._search.is_behind_transaction():
+            warnings.append("Jobs behind an open transaction are left out. Repeat this when it has ended.")
         if self._record.replicated:
             run_warning = "The subscription is replicated, but its peers keep the former due times."
             warnings.append(run_warning if self._verb == "run" else REPLICATED_WARNING)

@@ -141,6 +141,18 @@ class JobSearch:
         if read_seek_id(self._record.subscription_id) != self._seek_id:
             raise invalid_cursor(self.start_cursor, WAS_RESET)
 
+    def is_behind_transaction(self) -> bool:
+        """Return whether an open transaction hides messages that the selection may mean."""
+        record, ids = self._record, self._selection.ids
+        cursors = get_storage().backlogs(
+            incarnation=record.incarnation, subscription=record.name, exact=False
+        )
+        hidden = {cursor.segment_id: range(cursor.stable_offset, cursor.end_offset) for cursor in cursors}
+
+        if ids:
+            return any(offset in hidden.get(segment_id, ()) for segment_id, offset in ids)
+        return any(hidden.values())
+
     def _select(self, spans: dict[int, tuple[int, int]]) -> dict[int, Ranges]:
         """Return the offsets to search, by ascending segment id."""
         named = defaultdict(list)

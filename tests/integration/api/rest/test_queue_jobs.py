@@ -269,6 +269,20 @@ def test_search_spans_a_split_and_leaves_later_jobs(
     assert rest.error("POST", f"{QUEUE}/jobs/cancel", other_search) == (400, "invalid_parameter")
 
 
+def test_action_says_that_it_leaves_out_the_jobs_behind_an_open_transaction(queue: Queue) -> None:
+    def is_warned(**selection: object) -> bool:
+        return "open transaction" in str(queue.request("cancel?preview=true", **selection)["warnings"])
+
+    queue.publish("a")
+    transaction_id = send_open(topics.read(NAME), range(1))
+    queue.publish("b")
+    assert is_warned(all=True)
+    assert [is_warned(jobs=[{"segmentId": 0, "offset": offset}]) for offset in (0, 2)] == [False, True]
+
+    abort(transaction_id)
+    assert not is_warned(all=True)
+
+
 def test_distant_job_is_reached_in_steps(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(actions, "APPROACH_BATCHES", 1)
     monkeypatch.setattr(actions, "APPROACH_SECONDS", 0)

@@ -178,7 +178,7 @@ export function openJobAction(verb, { topic, subscription, state, job }) {
     return [
       id && (await messageSummary(topic, id)),
       h("p", {}, count, ` ${effect}`, target, ". ", describeRest(verb, totals)),
-      totals.changed > 0 && showWarnings(page.warnings),
+      (!id || totals.changed > 0) && showWarnings(page.warnings),
     ];
   }
 
