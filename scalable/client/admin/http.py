@@ -4,8 +4,7 @@ import re
 import ssl
 import time
 import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
@@ -103,8 +102,7 @@ class RestClient:
         """Close the connections."""
         self._http.get().close()
 
-    @contextmanager
-    def if_unchanged(self) -> Iterator[None]:
+    def if_unchanged(self) -> AbstractContextManager[None]:
         """Refuse a change in this block that would undo one since the block's first read or preview.
 
         The change then raises `ChangeConflict`, as it does if its resource was deleted and recreated. After
@@ -118,8 +116,7 @@ class RestClient:
                     admin.delete_topic("orders")
             ```
         """
-        with require_unchanged(self):
-            yield
+        return require_unchanged(self)
 
     def _object(self, method: str, path: str, **request: Any) -> Json:
         """Callers cast the result to the quoted name of its type, so that `rest` is not loaded."""

@@ -14,8 +14,9 @@ _TOTALS = ("changed", "running", "skipped", "undecoded", "scanned")
 class JobOptions(TypedDict, total=False):
     """What the actions on jobs share. `run_queue_jobs` describes them."""
 
-    jobs: Sequence[rest.MessageId] | None
-    state: rest.QueueJobState | None
+    # A TypedDict evaluates its annotations at once. The quotes keep that from loading the server's rules.
+    jobs: "Sequence[rest.MessageId] | None"  # noqa: UP037
+    state: "rest.QueueJobState | None"  # noqa: UP037
     key: str | None
     since_ms: int | None
     until_ms: int | None
@@ -25,7 +26,7 @@ class JobOptions(TypedDict, total=False):
     all: bool
     preview: bool
     cursor: str | None
-    on_progress: Callable[[rest.QueueJobProgress], None] | None
+    on_progress: "Callable[[rest.QueueJobProgress], None] | None"  # noqa: UP037
 
 
 class QueueJobAdmin(RestClient):

@@ -45,7 +45,7 @@ def test_blocking_and_async_signatures_agree(name: str) -> None:
 
 
 def test_async_admin_methods_are_documented_coroutines() -> None:
-    for name in public_members(client.Admin).keys() - {"__init__", "close"}:
+    for name in public_members(client.Admin).keys() - {"__init__", "close", "if_unchanged"}:
         method = getattr(client.AsyncAdmin, name)
         assert inspect.iscoroutinefunction(method)
         assert method.__doc__ == getattr(client.Admin, name).__doc__

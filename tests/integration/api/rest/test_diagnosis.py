@@ -112,6 +112,7 @@ def diagnose(rest: Rest, *, measure_all: bool = True) -> list[dict[str, Any]]:
     for row in topics:
         path = f"{row['namespace']}/{row['name']}/"
         worst = next((each for each in problems if path.startswith(each["resource"] + "/")), None)
+        worst = worst and {name: value for name, value in worst.items() if name != "refusedActions"}
         assert (row["status"], row["problem"]) == (worst["kind"] if worst else "healthy", worst)
     for status in {row["status"] for row in topics}:
         filtered = rest.json(f"/admin/v2/scalable-topics?status={status}")["topics"]
