@@ -23,7 +23,7 @@ def script(tmp_path, monkeypatch, settings):
     sources = tmp_path / "static/webui"
     (sources / "js").mkdir(parents=True)
     (sources / "css").mkdir()
-    (sources / "css/console.css").touch()
+    (sources / "css/shell_bundle.css").touch()
     (sources / "js/console.js").write_text('import "./page.js";')
     (sources / "js/page.js").write_text('alert("first");')
 
