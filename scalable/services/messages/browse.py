@@ -436,14 +436,15 @@ class PageScan:
     def _list_heads(self, ready_ids: tuple[int, ...], unlisted_ids: set[int]) -> None:
         """Queue the first batch of the ready segments, and remove the listed segments from `unlisted_ids`.
 
-        A page of an old topic often ends within the first segments, so the others follow in a second query.
+        A page of an old topic often ends within the nearest segments. The others follow in a second query.
         """
         needed_ids = unlisted_ids.intersection(ready_ids)
         if not needed_ids:
             return
 
-        is_first_of_many = len(unlisted_ids) == len(self._queues) > SUMMARIES_PER_QUERY
-        listed_ids = list(needed_ids if is_first_of_many else unlisted_ids)
+        listed_ids = sorted(unlisted_ids, reverse=self.backward)
+        if len(unlisted_ids) == len(self._queues):
+            listed_ids = list(needed_ids.union(listed_ids[:SUMMARIES_PER_QUERY]))
         self._queues.update(self._list_batches(listed_ids, limit=1))
         unlisted_ids.difference_update(listed_ids)
 

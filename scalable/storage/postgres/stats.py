@@ -15,7 +15,7 @@ from typing import TypeVar
 from scalable.db import lookups, prepared
 from scalable.db.prepared import Query
 from scalable.domain.errors import SegmentStoreMissing
-from scalable.storage.postgres.base import PostgresBase, run_on_logs, to_json
+from scalable.storage.postgres.base import PostgresBase, to_json
 from scalable.storage.types import (
     Block,
     CursorBacklog,
@@ -31,25 +31,16 @@ from scalable.storage.types import (
 
 _Row = TypeVar("_Row")
 
-_SIZE = "(l.kept_bytes + segment_bytes_from(l.log_id, l.start_offset))"
-_STORE_COLUMNS = f"""
-       l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL, {_SIZE},
-       floor(extract(epoch FROM l.created_at) * 1000)::bigint,
-       floor(extract(epoch FROM l.terminated_at) * 1000)::bigint, segment_stable_offset(l),
-       segment_first_offset(l)
-"""
-_SEGMENT_STATS = f"SELECT {_STORE_COLUMNS} FROM {{logs}} AS l"
-_STATS_OF_TOPICS = f"""
-SELECT l.incarnation, {_STORE_COLUMNS} FROM segment_log l WHERE l.incarnation = ANY(%s::bigint[])
-"""
+_SEGMENT_STATS = "SELECT * FROM segment_stores(%s::bigint, %s::bigint[])"
+_STATS_OF_TOPICS = "SELECT id, found.* FROM unnest(%s::bigint[]) AS id, segment_stores(id, NULL) AS found"
 _GROUP_POSITIONS = "SELECT * FROM segment_group_positions(%s::bigint, %s::text)"
 _UNFINISHED_AT = """
 SELECT segment_id FROM segment_log WHERE incarnation = %s
    AND (end_offset IS NULL OR end_offset > coalesce((%s::jsonb ->> segment_id::text)::bigint, 0))
 """
-_TOPIC_SIZES = f"""
-SELECT l.incarnation, sum({_SIZE})::bigint
-FROM segment_log l WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY(%(incarnations)s::bigint[])
+_TOPIC_SIZES = """
+SELECT incarnation, (SELECT sum(size_bytes)::bigint FROM segment_sizes(incarnation))
+FROM segment_log WHERE %(incarnations)s::bigint[] IS NULL OR incarnation = ANY(%(incarnations)s::bigint[])
 GROUP BY 1 ORDER BY 2 DESC, 1
 """
 # A job that its consumer has given back counts from its retry time. The next claim replaces that time with
@@ -60,7 +51,7 @@ _RETRY_AT_MS = """CASE WHEN CASE WHEN p.session IS NULL
 # A delayed message stays at the position and would hide the lag of the messages behind it. In that case
 # the query also reads the pending ranges that are due first, the next undispatched batches, and the running
 # jobs, which count from their claims. Otherwise a scheduled job or a retry would hide a consumer that hangs.
-_LAGS = f"""
+_LAGS_OF_LOGS = f"""
 SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
        ceil(sum((c.hash_end - c.hash_start + 1) * (greatest(0, log_end - at.frontier) + at.pending
          - at.set_aside
@@ -101,7 +92,21 @@ LEFT JOIN LATERAL (
     FROM segment_last_batch(l.log_id, segment_pass_invisible(l.log_id, c.subscription, at.position)) b
     WHERE at.position < log_end LIMIT 1
 ) AS head ON true
-WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3
+WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) AND l.log_id NOT IN (SELECT log FROM plain)
+GROUP BY 1, 2, 3
+"""
+# That query calls seven functions for each cursor. Most sealed logs need none of them.
+_LAGS = f"""
+WITH plain AS MATERIALIZED (
+    SELECT * FROM (
+        SELECT *, bool_and(is_plain) OVER (PARTITION BY log) AS is_plain_log
+        FROM segment_plain_lags(%(incarnations)s::bigint[])) AS sealed
+    WHERE is_plain_log)
+{_LAGS_OF_LOGS}
+UNION ALL
+SELECT topic, cursor_name, segment, log_end, backlog, false, stored_at_ms, stored_at_ms,
+       ARRAY[ARRAY[0, 65535, stored_at_ms]], 0
+FROM plain ORDER BY 1, 2, 3
 """
 # Only the first batches behind a transaction are read. Later ones count as waiting, whoever wrote them.
 # A sealed segment cannot drain, so its children have waited since it was sealed.
@@ -231,7 +236,8 @@ class StorageStats(PostgresBase):
         self, *, incarnation: int, segment_ids: Collection[int] | None = None
     ) -> Mapping[int, SegmentStats]:
         """Return `stats` by segment id. They share a snapshot, so no transaction ends between two of them."""
-        rows = run_on_logs(_SEGMENT_STATS, incarnation, segment_ids)
+        ids = None if segment_ids is None else list(segment_ids)
+        rows = prepared.execute(_SEGMENT_STATS, [incarnation, ids])
         return {segment_id: SegmentStats(*values) for segment_id, *values in rows}
 
     def segment_stats_by_topic(

@@ -782,7 +782,7 @@ BEGIN
     CROSS JOIN LATERAL (
         SELECT * FROM segment_log WHERE incarnation = p_incarnation AND segment_id = wanted.segment_id OFFSET 0) AS l
     CROSS JOIN LATERAL (
-        SELECT segment_end_offset(l) AS log_end,
+        SELECT coalesce(l.end_offset, segment_end_offset(l)) AS log_end,
                (SELECT min(p.first_offset) FROM transaction_participant p
                 WHERE p.log_id = l.log_id AND p.first_offset >= l.pin_floor) AS pin,
                coalesce((SELECT true FROM segment_aborted a WHERE a.log_id = l.log_id LIMIT 1),

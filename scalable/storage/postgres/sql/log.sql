@@ -49,15 +49,21 @@ BEGIN
 END
 $$;
 
+-- Like segment_bytes_from, for a function that has its settings. The planner inlines this, which saves a call for each log.
+CREATE FUNCTION segment_inline_bytes_from(p_log_id bigint, p_offset bigint) RETURNS SETOF bigint
+LANGUAGE sql STABLE AS $$
+    SELECT coalesce(
+        (SELECT b.end_bytes FROM segment_batch b WHERE b.log_id = p_log_id ORDER BY b.base_offset DESC LIMIT 1)
+      - (SELECT b.end_bytes - segment_batch_bytes(b) FROM segment_batch b
+         WHERE b.log_id = p_log_id AND b.base_offset >= p_offset ORDER BY b.base_offset LIMIT 1), 0)
+$$;
+
 -- Return the size of the batches from p_offset on, which must not be below the start offset.
 CREATE FUNCTION segment_bytes_from(p_log_id bigint, p_offset bigint) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 BEGIN
-    RETURN coalesce(
-        (SELECT b.end_bytes FROM segment_batch b WHERE b.log_id = p_log_id ORDER BY b.base_offset DESC LIMIT 1)
-      - (SELECT b.end_bytes - segment_batch_bytes(b) FROM segment_batch b
-         WHERE b.log_id = p_log_id AND b.base_offset >= p_offset ORDER BY b.base_offset LIMIT 1), 0);
+    RETURN (SELECT * FROM segment_inline_bytes_from(p_log_id, p_offset));
 END
 $$;
 

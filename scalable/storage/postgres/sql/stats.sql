@@ -13,11 +13,78 @@ $$;
 
 CREATE FUNCTION segment_sizes(p_incarnation bigint) RETURNS TABLE (segment bigint, size_bytes bigint)
 LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN QUERY
-    SELECT l.segment_id, l.kept_bytes + segment_bytes_from(l.log_id, l.start_offset)
-    FROM segment_log l WHERE l.incarnation = p_incarnation;
+    SELECT l.segment_id, l.kept_bytes + bytes
+    FROM segment_log l CROSS JOIN LATERAL segment_inline_bytes_from(l.log_id, l.start_offset) AS bytes
+    WHERE l.incarnation = p_incarnation;
+END
+$$;
+
+-- Return the offsets and sizes of a topic's logs. Unless NULL, p_segment_ids limits the logs.
+-- A topic can have thousands of sealed logs, so these need no call of another function.
+CREATE FUNCTION segment_stores(p_incarnation bigint, p_segment_ids bigint[])
+RETURNS TABLE (
+    segment bigint, log_start bigint, log_end bigint, terminated boolean, size_bytes bigint, created_at_ms bigint,
+    terminated_at_ms bigint, stable_offset bigint, first_kept bigint
+)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.segment_id, l.start_offset, bounds.log_end, l.end_offset IS NOT NULL, l.kept_bytes + bytes,
+           floor(extract(epoch FROM l.created_at) * 1000)::bigint, floor(extract(epoch FROM l.terminated_at) * 1000)::bigint,
+           coalesce(bounds.pin, bounds.log_end),
+           CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END
+    FROM (
+        SELECT * FROM segment_log WHERE p_segment_ids IS NULL AND incarnation = p_incarnation
+        UNION ALL
+        SELECT chosen.* FROM unnest(p_segment_ids) AS wanted CROSS JOIN LATERAL (
+            SELECT * FROM segment_log WHERE incarnation = p_incarnation AND segment_id = wanted OFFSET 0) AS chosen) AS l
+    CROSS JOIN LATERAL (
+        SELECT coalesce(l.end_offset, segment_end_offset(l)) AS log_end,
+               (SELECT p.first_offset FROM transaction_participant p
+                WHERE p.log_id = l.log_id AND p.first_offset >= l.pin_floor ORDER BY p.first_offset LIMIT 1) AS pin
+        OFFSET 0) AS bounds
+    CROSS JOIN LATERAL segment_inline_bytes_from(l.log_id, l.start_offset) AS bytes;
+END
+$$;
+
+-- Return the lag of each cursor in these topics' sealed logs that no transaction or targeted message has reached.
+-- The figures follow from the position alone, and hold only if `is_plain`: the cursor is undivided, has no pending
+-- messages, and its next batch is not delayed.
+CREATE FUNCTION segment_plain_lags(p_incarnations bigint[])
+RETURNS TABLE (
+    log bigint, topic bigint, cursor_name text, segment bigint, log_end bigint, backlog bigint, stored_at_ms bigint,
+    is_plain boolean
+)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.log_id, l.incarnation, c.subscription::text, l.segment_id, l.end_offset,
+           greatest(0, l.end_offset - at.frontier), head.stored_at_ms,
+           (c.hash_start, c.hash_end) = (0, 65535) AND (at.ranges, at.pending, at.set_aside) = (0, 0, 0)
+               AND (head.deliver_at_ms > head.stored_at_ms) IS NOT TRUE
+    FROM (
+        SELECT * FROM segment_log s
+        WHERE s.incarnation = ANY(p_incarnations) AND s.end_offset IS NOT NULL AND coalesce(
+            (SELECT false FROM transaction_participant p WHERE p.log_id = s.log_id AND p.first_offset >= s.pin_floor LIMIT 1),
+            (SELECT false FROM segment_aborted a WHERE a.log_id = s.log_id LIMIT 1),
+            (SELECT false FROM segment_target t WHERE t.log_id = s.log_id LIMIT 1), true)
+        OFFSET 0) AS l
+    CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
+    CROSS JOIN LATERAL (
+        SELECT * FROM segment_position p
+        WHERE p.cursor_id = c.cursor_id ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1) AS at
+    LEFT JOIN LATERAL (
+        SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint AS stored_at_ms, b.deliver_at_ms FROM segment_batch b
+        WHERE at.position < l.end_offset AND b.log_id = l.log_id AND b.base_offset <= at.position
+        ORDER BY b.base_offset DESC LIMIT 1) AS head ON true;
 END
 $$;
 
