@@ -108,11 +108,13 @@ function groupLeaves(segments, selected, maxRows) {
  */
 function drawAncestors(lineage, sealed, leaves, { focus, generations, maxRows }) {
   const nodeBySegment = new Map(leaves.flatMap((node) => node.members.map((member) => [member, node])));
-  const childNodes = (segment) =>
-    lineage
-      .children(segment)
-      .filter((child) => overlaps(child, focus))
-      .map((child) => nodeBySegment.get(child));
+  // Most of an old topic's segments ended before the first drawn one began, so none of their children is drawn.
+  let firstEpoch = Math.min(...leaves.map((node) => firstCreation(node.members)));
+  function childNodes(segment) {
+    if (segment.sealedAtEpoch < firstEpoch) return [];
+    const children = lineage.children(segment).filter((child) => overlaps(child, focus));
+    return children.map((child) => nodeBySegment.get(child));
+  }
   const cuts = new Set(leaves.flatMap((node) => bounds(node, focus)));
   const hasPartitions = sealed.filter(isPartition).length > 1;
   const [ancestors, grouped, folded] = [[], [], []];
@@ -120,7 +122,7 @@ function drawAncestors(lineage, sealed, leaves, { focus, generations, maxRows })
   for (const segment of sealed.toReversed()) {
     const children = childNodes(segment);
     if (children.length === 0 || children.includes(undefined) || (hasPartitions && isPartition(segment))) {
-      folded.unshift(segment);
+      folded.push(segment);
       continue;
     }
 
@@ -128,6 +130,7 @@ function drawAncestors(lineage, sealed, leaves, { focus, generations, maxRows })
     if (group.kind === "group" && contains(group, segment) && children.every((node) => node === group)) {
       group.earlier = (group.earlier ?? 0) + 1;
       nodeBySegment.set(segment, group);
+      firstEpoch = Math.min(firstEpoch, segment.createdAtEpoch);
       grouped.push(segment);
       continue;
     }
@@ -135,15 +138,16 @@ function drawAncestors(lineage, sealed, leaves, { focus, generations, maxRows })
     const generation = 1 + Math.max(...children.map((node) => node.generation));
     const newCuts = bounds(segment, focus).filter((cut) => !cuts.has(cut));
     if (generation > generations || cuts.size + newCuts.length > maxRows + 1) {
-      folded.unshift(segment);
+      folded.push(segment);
       continue;
     }
 
     ancestors.unshift({ ...toNode("ancestor", [segment]), generation });
     nodeBySegment.set(segment, ancestors[0]);
+    firstEpoch = Math.min(firstEpoch, segment.createdAtEpoch);
     for (const cut of newCuts) cuts.add(cut);
   }
-  return { ancestors, grouped, folded, cuts, childNodes };
+  return { ancestors, grouped, folded: folded.reverse(), cuts, childNodes };
 }
 
 /** After a burst, merges fill the columns. Return the segment that was split last, unless a split is drawn. */
@@ -177,6 +181,9 @@ function placeInList(nodes, rows) {
     node.row = rows / 2 + (index - (nodes.length - 1) / 2) * spacing;
   });
 }
+
+const firstCreation = (segments) =>
+  segments.reduce((epoch, segment) => Math.min(epoch, segment.createdAtEpoch), Infinity);
 
 const bounds = (range, focus) => [Math.max(range.start, focus.start), Math.min(range.end, focus.end) + 1];
 

@@ -13,12 +13,14 @@ import { formatConsumers } from "./view.js";
 const lookUp = (values, members) => members.map((segment) => values?.get(segment.segmentId)).filter(Boolean);
 
 /** @param {import("./view.js").TopologyView} view */
-const load = (view) => (members) => {
-  const loads = members.map(({ segmentId }) => view.currentLoad(segmentId)).filter(Boolean);
-  if (loads.length === 0) return { value: "", note: "No load data yet" };
-  const hottest = loads.reduce((a, b) => (b.ratio > a.ratio ? b : a));
-  return { value: formatRate(hottest), ...loadMeter(hottest.ratio, members.length > 1) };
-};
+function load({ loadsInView }) {
+  return (members) => {
+    const loads = lookUp(loadsInView, members);
+    if (loads.length === 0) return { value: "", note: "No load data yet" };
+    const hottest = loads.reduce((a, b) => (b.ratio > a.ratio ? b : a));
+    return { value: formatRate(hottest), ...loadMeter(hottest.ratio, members.length > 1) };
+  };
+}
 
 const loadMeter = (ratio, isUpperBound) => ({
   note: (isUpperBound && ratio > 0 ? "≤" : "") + format.percent(ratio),

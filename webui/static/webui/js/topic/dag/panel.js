@@ -75,7 +75,7 @@ export function mountPanel(card, view) {
   function draw() {
     const { selected: segment, lineage } = view;
     const { segmentId } = segment;
-    const load = view.currentLoad(segmentId);
+    const load = view.loadsInView.get(segmentId);
     const peak = view.peaks?.get(segmentId);
     const noLoad = view.peaks ? "No load recorded" : "Waiting for load data";
     const status = wasActive(segment, view.epoch) ? noLoad : (STATE_LABELS[segment.state] ?? "Created later");

@@ -16,7 +16,7 @@ export const formatFocus = ({ start, end }) => `${format.hash(start)}-${format.h
 export class TopologyView {
   /** @type {Lineage} */
   lineage;
-  /** Current loads by segment id. Use `currentLoad` for a figure that stands beside the time in view. */
+  /** Current loads by segment id. Use `loadsInView` for a figure that stands beside the time in view. */
   loads;
   /** Recorded loads by segment id: those at the chosen time, or the peaks of a fixed range. Otherwise null. */
   peaks = null;
@@ -110,9 +110,9 @@ export class TopologyView {
     return this.timeMs !== null || (isFixed && toMs <= Date.now()) || this.epoch < this.lineage.epochs.at(-1);
   }
 
-  /** Return a segment's current load, unless the view shows another time. */
-  currentLoad(segmentId) {
-    return this.isPast || timeRange().isFixed ? undefined : this.loads.get(segmentId);
+  /** The current loads, or none if the view shows another time. This parses the URL, so keep it out of loops. */
+  get loadsInView() {
+    return this.isPast || timeRange().isFixed ? new Map() : this.loads;
   }
 
   /** Show the graph at a time, or for null at the end of the time range. Optionally select a segment. */
@@ -237,12 +237,12 @@ export class TopologyView {
   }
 
   #hottest(previousId) {
-    const { epoch, focus } = this;
+    const { epoch, focus, loadsInView } = this;
     const candidates = this.lineage.segments.filter(
       (segment) => wasActive(segment, epoch) && overlaps(segment, focus),
     );
     const score = ({ segmentId }) =>
-      ((this.peaks?.get(segmentId) ?? this.currentLoad(segmentId))?.ratio ?? 0) *
+      ((this.peaks?.get(segmentId) ?? loadsInView.get(segmentId))?.ratio ?? 0) *
       (segmentId === previousId ? TAKEOVER_FACTOR : 1);
     return (
       candidates.reduce((best, segment) => (score(segment) > score(best) ? segment : best), candidates[0]) ??
