@@ -93,14 +93,18 @@ async def test_page_that_was_loaded_ahead_has_no_data_and_ends_with_the_login(
     await page.go_back()
     await expect(page.locator(".tabs [aria-current]")).to_have_text("Connect")
 
-    await load_ahead(page, ".tabs [href$=schema]")
+    # A topic's page would leave by itself, because the logout ends its watch.
+    await console.open("/topics")
+    await page.wait_for_selector("#health b", state="attached")
+    await page.wait_for_function(ALL_READ)
+    await load_ahead(page, "#sidebar [data-page=Overview]")
     await page.evaluate("""() => {
       const form = document.querySelector("form.account");
       return fetch(form.action, { method: "POST", body: new FormData(form) }).then(() => null);
     }""")
     async with page.expect_event("framenavigated") as navigation:
-        await page.click(".tabs [href$=schema]")
-    assert "/login" in (await navigation.value).url
+        await page.click("#sidebar [data-page=Overview]")
+    assert (await navigation.value).url.endswith("/login?next=/overview")
 
 
 async def test_large_layout_arrives_compressed(console: Console) -> None:

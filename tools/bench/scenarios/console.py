@@ -55,6 +55,9 @@ def run(bench: Bench) -> Iterator[Comparison]:
         with open_browser() as browser:
             bench.begin("warming up")
             old, new, big = (Visitor(browser, address) for address in (old_url, url, large_url))
+            for visitor in bench.size([old, new, big], quick=[]):
+                visitor.warm_up()
+
             before, now, admin, grown = bench.interleave(
                 "visits",
                 lambda: old.visit_twice(PAGES) | old.click_through(),
@@ -99,9 +102,10 @@ class Visitor:
         log_in(self._context, url, USERNAME, PASSWORD)
         self._login: StorageState = self._context.storage_state()
 
+    def warm_up(self) -> None:
         with open_tab(self._context) as tab:
             for page in (*PAGES, DJANGO_ADMIN):
-                visit(tab, url, page)
+                visit(tab, self._url, page)
 
     def visit_twice(self, pages: Sequence[Page]) -> Visits:
         visits = {}
