@@ -44,7 +44,7 @@ export function maskingPreview(scope, entries) {
 async function loadPreview(scope, entries) {
   const isTopic = scopeLevel(scope) === "topic";
   const topic = isTopic ? scope : await findLargestTopic(scope);
-  const note = (text) => h("p", { class: "muted small" }, text);
+  const note = (/** @type {string} */ text) => h("p", { class: "muted small" }, text);
   if (!topic) return note("The namespace has no topic yet.");
 
   const visibleFields = entries ?? (isTopic ? null : "none");

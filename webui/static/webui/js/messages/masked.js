@@ -40,7 +40,7 @@ export const maskedValuePreview = ({ value }) => (value === "{}" ? hiddenPill() 
 
 /** @param {string[]} entries */
 export function maskedNotice(entries) {
-  // A filter takes a name without its prefix.
+  /** A filter takes a name without its prefix. @param {string} label @param {string} prefix */
   function list(label, prefix) {
     const names = entries
       .filter((entry) => entry.startsWith(prefix))

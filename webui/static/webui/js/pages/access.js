@@ -93,7 +93,7 @@ function showGrants(element) {
       { label: "Permissions", cell: ({ actions }) => actionPills(actions) },
       { label: "Actions", numeric: true, cell: grantButtons },
     ],
-    onShow: ({ tenantAdmins = [] }) => render(notice, tenantAdminsNotice(tenantAdmins)),
+    onShow: (/** @type {any} */ { tenantAdmins = [] }) => render(notice, tenantAdminsNotice(tenantAdmins)),
     empty: () =>
       emptyState({
         icon: "key-round",
