@@ -7,7 +7,7 @@ metadata:
 spec:
   secretTargetRef:
     - parameter: token
-      name: scalable-topics  # Holds a token with the lookup permission on the topic.
+      name: scalable-topics  # Holds a token. The scaler needs lookup on the topic, and the worker consume.
       key: token
 ---
 apiVersion: keda.sh/v1alpha1

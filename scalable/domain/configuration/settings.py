@@ -170,7 +170,7 @@ _declare_quota = partial(
 RETENTION = _declare(
     "retention",
     "Retention",
-    "How long to keep messages that every subscription has acknowledged, and unhandled dead letters.",
+    "How long to keep messages that every subscription has acknowledged.",
     replace(_TIME, minimum=0, unlimited="forever"),
     may_cause=_OF_SPACE,
     group="time",

@@ -245,8 +245,7 @@ export const topicActions = {
       label: "Set retention",
       icon: "timer",
       permission: "admin",
-      description:
-        "Retention deletes messages that every subscription has acknowledged, and unhandled dead letters.",
+      description: "Retention deletes messages that every subscription has acknowledged.",
       fields: [
         {
           name: "retention",
