@@ -37,6 +37,6 @@ class Migration(migrations.Migration):
     atomic = False
     dependencies = [("scalable", "0152_recorded_usage")]
     operations = [
-        migrations.RunSQL(CREATE_TABLE, "DROP TABLE segment_failure"),
+        migrations.RunSQL(CREATE_TABLE, "DROP TABLE segment_failure CASCADE"),
         migrations.RunPython(create_index, drop_index),
     ]

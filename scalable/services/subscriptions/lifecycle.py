@@ -316,6 +316,7 @@ def delete_subscription(
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound or SubscriptionInUse.
     """
+    validate_part(subscription, "subscription")  # An invalid name is refused even if the topic is missing.
     with transaction.atomic():
         topic = topics.lock(name)
         record = access_subscription(name, subscription, subject, lock=True)

@@ -126,5 +126,5 @@ async def test_consumers_of_several_queues_claim_and_acknowledge_together(
         *(writer.try_write_queue(queues.try_acknowledge, each, rows=1) for each in acks)
     )
     assert written == [{0, 2}, {0, 2}]
-    pending = set(database.execute("SELECT session, first_offset, end_offset FROM segment_pending"))
-    assert pending == {("z", 1, 2), ("y", 0, 2), ("z", 2, 3)}
+    claims = "SELECT split_part(session, '@', 1), first_offset, end_offset FROM segment_pending"
+    assert set(database.execute(claims)) == {("z", 1, 2), ("y", 0, 2), ("z", 2, 3)}

@@ -261,7 +261,7 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
     console.call("POST", f"{ORDERS}/permissions/{quote(HOSTILE_NAME)}", ["lookup"])
     await page.check("[value=read]")
     await submit(page)
-    await expect(page.get_by_role("dialog")).to_contain_text("someone else has changed it to lookup")
+    await expect(page.get_by_role("dialog")).to_contain_text("admin has changed it meanwhile")
     assert console.call("GET", f"{ORDERS}/permissions")[HOSTILE_NAME] == ["lookup"]
     await click(page, "Cancel")
 

@@ -53,6 +53,7 @@ async def save_csv(page: Page, link: Locator) -> list[dict[str, str]]:
     return list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
 
 
+@pytest.mark.nightly
 async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     page = console.page
     console.call("PUT", "tenants/acme", {})

@@ -81,6 +81,7 @@ async def upload(console: Console, name: str, path: Path, *, first_line: int = 1
     await console.page.get_by_role("button", name="Upload", exact=True).click()
 
 
+@pytest.mark.nightly
 async def test_download_is_uploaded_unchanged(console: Console, command: Command, tmp_path: Path) -> None:
     create_topic(console, "orders")
     plain = [

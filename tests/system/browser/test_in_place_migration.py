@@ -27,6 +27,7 @@ async def topic(
     attachment.__exit__(None, None, None)
 
 
+@pytest.mark.nightly
 async def test_refusal_is_shown_until_its_cause_is_gone(console: Console, topic: ClassicTopic) -> None:
     page = console.page
     dialog = page.get_by_role("dialog", name="Migrate in place")

@@ -11,6 +11,7 @@ from tests.support.console import PHONE, Console
 HOSTILE_NAME = "<img src=x onerror=alert(1)> é?#%"
 
 
+@pytest.mark.nightly
 async def test_create_topic_explains_errors_and_keeps_input(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", "scalable/public/default/orders")

@@ -185,6 +185,7 @@ async def test_split_and_merge_from_the_graph(console: Console) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 async def test_inspect_locate_share_and_export(console: Console, tmp_path: Path) -> None:
     page, panel = console.page, console.page.locator("#segment-card")
     create_topic(console)

@@ -44,6 +44,7 @@ def soak(folder: Path, *options: str) -> tuple[str, str, int]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_SECONDS + 2 * STOP_SECONDS)
+@pytest.mark.nightly
 def test_delivery_guarantees_hold_under_random_faults(
     tmp_path: Path,
 ) -> None:

@@ -101,6 +101,7 @@ def start(node: LiveNode, *, segments: int, io_threads: int | None = 1) -> Itera
                 reader.join()
 
 
+@pytest.mark.nightly
 def test_consumers_pass_a_join_and_splits(live_node: LiveNode) -> None:
     with start(live_node, segments=1) as application:
         application.join("a")
@@ -114,6 +115,7 @@ def test_consumers_pass_a_join_and_splits(live_node: LiveNode) -> None:
     application.check_events()
 
 
+@pytest.mark.nightly
 def test_consumers_pass_a_merge(live_node: LiveNode) -> None:
     with start(live_node, segments=2) as application:
         application.join("a")

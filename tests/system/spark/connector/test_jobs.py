@@ -57,6 +57,7 @@ def admin(live_node: LiveNode) -> Iterator[Admin]:
 
 
 @pytest.mark.usefixtures("celery_worker_process")
+@pytest.mark.nightly
 def test_flights_are_counted_once_through_scaling_and_a_kill(
     admin: Admin, live_node: LiveNode, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
 ) -> None:
