@@ -114,12 +114,13 @@ export function whenLoaded(loading) {
 }
 
 /** @param {string} namespace */
-export async function describeNamespaceDependents(namespace) {
+export async function describeNamespaceDependents(namespace, /** @type {(shown: object) => void} */ onLoad) {
   const query = { namespace, limit: MAX_LISTED };
   const [written, read] = await Promise.all([
     api.get("scalable-writers", { ...query, sort: "lastWrite", descending: true }),
     api.get("scalable-applications", query),
   ]);
+  onLoad(read);
   const roles = written.writers.map((writer) => writer.role);
   const names = read.applications.map((application) => application.name);
   return facts({

@@ -141,13 +141,19 @@ async function describeWebhooks(namespace) {
 }
 
 export function openDeleteNamespace(namespace) {
+  let shown;
   actionDialog({
     title: "Delete namespace",
+    seen: () => shown,
     description: h(
       "div",
       { class: "stack" },
       `This deletes ${namespace} with its settings, grants and webhooks. You cannot undo this.`,
-      whenLoaded(describeNamespaceDependents(namespace)),
+      whenLoaded(
+        describeNamespaceDependents(namespace, (loaded) => {
+          shown = loaded;
+        }),
+      ),
       whenLoaded(describeWebhooks(namespace)),
     ),
     fields: [

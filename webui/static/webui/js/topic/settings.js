@@ -96,12 +96,14 @@ function parseObject(text) {
   return JSON.parse(text);
 }
 
-async function describeDeletion() {
+/** @param {(shown: object) => void} onLoad */
+async function describeDeletion(onLoad) {
   const [dependents, hasProtection, schemaWarning] = await Promise.all([
     loadDependents(topic.name),
     isProtected(topic.name),
     findSharedSchemaWarning(topic.name),
   ]);
+  onLoad(dependents.stats);
   const { storageSize, producerCount } = dependents.stats;
   const producers = format.count(producerCount, "connected producer");
   return [
@@ -118,14 +120,21 @@ async function describeDeletion() {
 }
 
 function openDelete() {
+  // The dialog lists the subscriptions, so only one that is created after that list is a conflict.
+  let shown;
   actionDialog({
     title: "Delete topic",
+    seen: () => shown,
     permission: "admin",
     description: h(
       "div",
       { class: "stack" },
       `This deletes ${topic.name} with all its messages, subscriptions and grants. You cannot undo this.`,
-      whenLoaded(describeDeletion()),
+      whenLoaded(
+        describeDeletion((loaded) => {
+          shown = loaded;
+        }),
+      ),
     ),
     fields: [
       {
