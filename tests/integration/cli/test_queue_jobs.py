@@ -7,7 +7,7 @@ import pytest
 from scalable.client import Admin, QueueConsumer
 from tests.support.cli import Command
 from tests.support.processes import LiveNode
-from tests.support.waiting import TIMEOUT_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 
 TOPIC = "public/default/mails"
 TARGET = (TOPIC, "-s", "senders")
@@ -30,6 +30,9 @@ def test_failed_job_is_listed_run_and_kept(
         consumer.negative_acknowledge(
             consumer.receive(TIMEOUT_SECONDS), delay_seconds=3_600, reason="No mailbox"
         )
+    # Nothing confirms a negative acknowledgement, so the node can store it after the consumer has closed.
+    wait_until(lambda: "1 retrying" in command("subscriptions", "jobs", *TARGET).err)
+
     listed = command("subscriptions", "jobs", *TARGET, "--state", "retrying", "--content")
     assert "0 ready, 0 running, 1 retrying, 3 scheduled" in listed.err
     assert "'ada' 'No mailbox'" in listed.text
