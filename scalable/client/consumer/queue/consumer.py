@@ -271,6 +271,10 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         """
         if self._dead_letters is not None:
             self._receive_queue.isolation.release_rejected()
+            self._wake_fetchers()
+            while self._receive_queue.has_dead_in_doubt and self._failure is None:
+                await self._changed.wait()
+
             self._schedule_dead_letters(self._dead_letters)
             await asyncio.sleep(0)  # Let the new tasks begin their first attempt.
             self._dead_letters.stop_retrying()

@@ -337,6 +337,8 @@ class QueueFetcher:
         for segment in segments:
             if is_renewal_due or segment.starting or segment.has_new_deadline:
                 frames += self._take_renewals(segment, now, is_due=is_renewal_due)
+            if segment.dead:
+                frames += queue.take_doubts(segment, now)
 
             if segment.attached:
                 if permits := segment.take_permits(prefetch):
@@ -346,11 +348,6 @@ class QueueFetcher:
 
             if segment.is_idle:
                 queue.mark_idle(segment)
-
-        # The consumer looks for dead letters in `on_change`. A rejected last attempt becomes one without any
-        # frame from the server, so nothing else would call that.
-        if any(segment.dead for segment in segments):
-            self._on_change()
         return frames
 
     def _take_window(self, window: ReceiveWindow, segments: list[QueueSegment]) -> list[QueueRequest]:

@@ -416,8 +416,13 @@ class QueueReceiveQueue:
         return started
 
     def dead_messages(self) -> list[Claimed]:
-        """Return the messages that exceeded `max_deliveries`. They remain until acknowledged."""
-        return [claimed for segment in self._busy for claimed in segment.dead.values()]
+        """Return the messages to publish as dead letters. They remain until acknowledged."""
+        dead = (claimed for segment in self._busy for claimed in segment.dead.values())
+        return [claimed for claimed in dead if not claimed.in_doubt]
+
+    @property
+    def has_dead_in_doubt(self) -> bool:
+        return any(claimed.in_doubt for segment in self._busy for claimed in segment.dead.values())
 
     def is_dead(self, message: QueueMessage) -> bool:
         return self._max_deliveries is not None and message.deliveries > self._max_deliveries
@@ -647,9 +652,7 @@ class QueueReceiveQueue:
 
     def take_renewals(self, segment: QueueSegment, now: float) -> list[QueueRequest]:
         """Return frames that renew the claims on buffered messages, unless a renewal is in flight."""
-        # Look only for an earlier renewal of the buffer. The reports of attempts and the renewals of running
-        # messages are each about one message.
-        if any(renewal.attempt is None and renewal.running is None for renewal in segment.renewals.values()):
+        if any(renewal.is_of_buffer for renewal in segment.renewals.values()):
             return []
 
         pages = segment.group_claims(segment.buffer.keys() | segment.dead.keys())
@@ -676,6 +679,19 @@ class QueueReceiveQueue:
         ranges = [(claimed.offset, claimed.offset + 1)]
         segment.renewals[request_id] = Renewal(now, ranges, attempt=claimed)
         return Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id, attempt=True)
+
+    def take_doubts(self, segment: QueueSegment, now: float) -> list[Renew]:
+        """Return frames that ask whether the rejected last attempts still have their claims."""
+        asked = {renewal.in_doubt for renewal in segment.renewals.values()}
+
+        frames = []
+        for offset, claimed in segment.dead.items():
+            if claimed.in_doubt and claimed not in asked:
+                request_id = next(self._request_ids)
+                ranges = [(offset, offset + 1)]
+                segment.renewals[request_id] = Renewal(now, ranges, in_doubt=claimed)
+                frames.append(Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id))
+        return frames
 
     def on_renewed(self, segment_id: int, request_id: int, *, complete: bool) -> None:
         """Apply the server's answer to a renewal. `complete` says whether all its claims were still valid.
@@ -706,6 +722,8 @@ class QueueReceiveQueue:
                 claimed.since = max(claimed.since, renewal.requested_at)
                 if renewal.attempt is claimed:
                     claimed.recorded = True
+                if renewal.in_doubt is claimed:
+                    claimed.in_doubt = False
             else:
                 segment.return_message(offset)
 

@@ -74,6 +74,8 @@ class Claimed(msgspec.Struct, eq=False, gc=False):
     """The deadline that the application has asked for, if any."""
     reason: str | None = None
     """Why the application rejected the message, if it said so."""
+    in_doubt: bool = False
+    """Whether the dead letter waits for a renewal. An operator may have finished the job while it ran."""
     rejected: bool = False
     """Whether a negative acknowledgement waits for the outcome of the rest of the batch."""
     transaction: TransactionWork | None = None
@@ -143,6 +145,12 @@ class Renewal:
     """The suspect whose attempt this request reports."""
     running: Claimed | None = None
     """The message whose claim this request keeps until its deadline."""
+    in_doubt: Claimed | None = None
+    """The message whose dead letter waits for the answer."""
+
+    @property
+    def is_of_buffer(self) -> bool:
+        return self.attempt is None and self.running is None and self.in_doubt is None
 
 
 @dataclass(eq=False)
@@ -334,6 +342,7 @@ class QueueSegment:
         """Move a message to `dead`, as if the server had delivered it once more than `max_deliveries`."""
         deliveries = claimed.message.deliveries + 1
         claimed.message = msgspec.structs.replace(claimed.message, deliveries=deliveries)
+        claimed.in_doubt = True
         self.dead.extend([claimed])
         self.owed_permits -= 1  # Take back the permit that was freed when the application got the message.
 

@@ -454,6 +454,24 @@ def test_workers_role_includes_workers_of_the_namespace(
         sender.set_properties(topic, {})
 
 
+@pytest.mark.parametrize(("is_kept", "reason"), [(False, "broken"), (True, "Kept as a dead letter")])
+async def test_failed_last_attempt_has_one_letter_even_if_an_operator_was_first(
+    live_node, admin, topic, is_kept, reason
+):
+    admin.publish_messages(topic, [{"value": "job"}])
+    async with member(live_node, topic, "a", max_deliveries=1) as consumer:
+        target = str(consumer.dead_letter_topic)
+        (message,) = await take(consumer, 1)
+        if is_kept:
+            admin.dead_letter_queue_jobs(
+                topic, "tasks", all=True, include_running=True, dead_letter_topic=target
+            )
+        consumer.negative_acknowledge(message, reason="broken")
+
+    (letter,) = admin.browse_messages(target)["messages"]
+    assert letter["properties"]["failure-reason"].startswith(reason)
+
+
 async def wait_until_drained(admin: Admin, topic: str, subscription: str) -> None:
     await eventually(lambda: not admin.get_subscription(topic, subscription)["msgBacklog"])
 

@@ -63,6 +63,10 @@ def test_only_the_last_rejection_with_a_reason_keeps_the_claim() -> None:
     assert outcomes(queue) == [
         NegativeAck(segment_id=0, ranges=[(0, 1)], delay_ms=5, error="broken", may_run=False)
     ]
+    (question,) = queue.take_doubts(queue.segments[0], 0.0)
+    assert (queue.dead_messages(), queue.take_doubts(queue.segments[0], 0.0)) == ([], [])
+
+    queue.on_renewed(0, question.request_id, complete=True)
     (dead,) = queue.dead_messages()
     assert (dead.offset, dead.reason) == (1, "broken")
     queue.acknowledge(dead.message)
