@@ -5,18 +5,16 @@ them. They therefore only narrow what the settings and the subscriptions allow.
 """
 
 from contextlib import suppress
-from dataclasses import astuple
 from functools import cached_property, reduce
 from operator import and_
 
-from scalable.domain.access import Permission, Scope
+from scalable.domain.access import Permission
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.visible_fields import NOTHING, VisibleFields
 from scalable.metadata import visible_fields
-from scalable.services.access import authorization
 from scalable.services.masking.matcher import OriginRule
 from scalable.services.messages.decoder import TEXT_SCHEMAS, DecodedValue, SchemaKey
 from scalable.services.messages.values import WriterSchemas
@@ -116,13 +114,7 @@ class CertainSchemas(WriterSchemas):
 
     def _may_follow(self, topic: TopicName, permission: Permission) -> bool:
         """The result is masked, so following an origin usually needs no permission there."""
-        # Whoever can write a dead letter could put a guess of the original into it. It would be decoded
-        # only if the guess is right.
-        if permission is Permission.READ and any(map(self._may_produce, (self._name, topic))):
+        # A forged dead letter could hold a guess of the original, and would be decoded only if that is right.
+        if permission is Permission.READ:
             return super()._may_follow(topic, permission)
         return dead_letters.may_follow(self._name, topic)
-
-    def _may_produce(self, topic: TopicName) -> bool:
-        assert self._subject is not None
-        scope = Scope(*astuple(topic))
-        return authorization.has_permission(subject=self._subject, permission=Permission.PRODUCE, scope=scope)

@@ -296,16 +296,14 @@ def test_dead_letter_is_never_decoded_with_a_guessed_schema():
         binary(value, properties=origin | {"original-message-id": "0:0"}),
     )
 
-    assert sorted(read_values("failures")) == ['{"status":"paid"}', '{"status":"paid"}', "{}"]
+    assert sorted(read_values("failures")) == ['{"status":"paid"}', "{}", "{}"]
 
 
-@pytest.mark.parametrize("writable", ["orders", "failures"])
-def test_role_that_also_produces_cannot_test_a_guess_with_a_dead_letter(writable):
+def test_forged_dead_letter_tests_no_guess():
     apply(change("", "visibleFields", ["value.status"]))
     definition = json.dumps(record("Order", mail="string", status="string"))
     for topic in ("orders", "failures"):
         make_inspected(topic)
-    apply(change(writable, "grant", ["produce"], role="support"))
     register("orders", "AVRO", definition)
 
     right, wrong = (encode_avro(definition, {"mail": mail, "status": "paid"}) for mail in ("ada", "grace"))
