@@ -156,10 +156,40 @@ CREATIONS = {
 """For each action that deletes a resource, the action that gives its name to another."""
 
 
+class Deed(NamedTuple):
+    """The audit action and the target of a request or an event."""
+
+    action: str
+    target: str
+
+    @property
+    def subject(self) -> str:
+        return self.action.partition(".")[0]
+
+
 def list_owners(target: str) -> set[str]:
     """Return an audit target, and the targets that it may belong to. A user's grant belongs to the user."""
     parts = target.removeprefix(TOPIC_SCHEME).split("/")
     owners = {target, parts[0], "/".join(parts[:2]), TOPIC_SCHEME + "/".join(parts[:3])}
 
+    grantee = _find_grantee(target)
+    return owners | {grantee} if grantee else owners
+
+
+def is_of_owner(request: Deed, event: Deed) -> bool:
+    """Tell an owner from a look-alike: `users/ada` is a user, or a namespace of the tenant `users`."""
+    if event.subject == "user" and event.target == _find_grantee(request.target):
+        return True
+
+    return event.subject == request.subject or {event.subject, request.subject}.isdisjoint({"peer", "user"})
+
+
+def is_stranded_grant(request: Deed, event: Deed) -> bool:
+    """A grant for a deleted user would pass to the next user of that name."""
+    is_deleted = event == ("user.delete", _find_grantee(request.target))
+    return is_deleted and request.action in {"grant.set", "grant.set_temporary"}
+
+
+def _find_grantee(target: str) -> str | None:
     _, is_user_grant, username = f"/{target}".rpartition("/permissions/user:")
-    return owners | {f"users/{username}"} if is_user_grant else owners
+    return f"users/{username}" if is_user_grant else None

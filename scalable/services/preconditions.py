@@ -15,7 +15,17 @@ from django.db import connection, transaction
 from scalable.domain.configuration.descriptions import describe_rival
 from scalable.domain.errors import ChangeConflict
 from scalable.domain.names import TOPIC_SCHEME
-from scalable.domain.preconditions import CREATIONS, GUARDS, Guard, Snapshot, is_repetition, list_owners
+from scalable.domain.preconditions import (
+    CREATIONS,
+    GUARDS,
+    Deed,
+    Guard,
+    Snapshot,
+    is_of_owner,
+    is_repetition,
+    is_stranded_grant,
+    list_owners,
+)
 from scalable.metadata import audit as audit_metadata
 from scalable.metadata.audit import AuditRecord, Author
 from scalable.metadata.identity import read_display_names
@@ -87,10 +97,14 @@ def check(action: str, target: object, *, before: Any = None, after: Any = None)
         return
 
     target = str(target)
-    owners = list_owners(target)
-    actions = {*CREATIONS, *CREATIONS.values()}
-    lifecycle = precondition.list_unseen(owners, actions)
+    request = Deed(action or precondition.action, target)
+    unseen = precondition.list_unseen(list_owners(target), {*CREATIONS, *CREATIONS.values()})
+    lifecycle = [event for event in unseen if is_of_owner(request, Deed(event.action, event.target))]
     _refuse_namesake(lifecycle)
+
+    for event in lifecycle:
+        if is_stranded_grant(Deed(action, target), Deed(event.action, event.target)):
+            raise explain(_format(target), event, "has deleted the user meanwhile", is_gone=True)
 
     guard = precondition.guard
     if guard is None or action != precondition.action:

@@ -344,6 +344,39 @@ def test_namesake_is_a_different_one(
     succeed(rest, "DELETE", path)
 
 
+@pytest.mark.parametrize("had_grant", [False, True])
+def test_grant_for_a_user_that_was_deleted_meanwhile_cannot_be_overruled(rest, ann, had_grant):
+    grants = "/admin/v2/namespaces/public/default/permissions"
+    grant = f"{grants}/user:ada"
+    succeed(rest, "PUT", "/admin/v2/users/ada", USER.body)
+    if had_grant:
+        succeed(rest, "POST", grant, ["lookup"])
+    seen = look(rest)
+
+    succeed(ann, "DELETE", "/admin/v2/users/ada")
+
+    refusal = rest.call("POST", grant, ["read"], **seen).json()
+    assert refusal["reason"].endswith("ann has deleted the user meanwhile.")
+    assert refusal["fields"]["gone"] is True
+    assert "user:ada" not in rest.json(grants)
+
+
+def test_user_is_not_taken_for_a_namespace_of_the_tenant_users(rest, ann):
+    topic = "/admin/v2/scalable/users/ada/orders"
+    succeed(rest, "PUT", "/admin/v2/tenants/users", {})
+    succeed(rest, "PUT", "/admin/v2/namespaces/users/ada")
+    succeed(rest, "PUT", topic)
+    succeed(rest, "PUT", "/admin/v2/users/ada", USER.body)
+    seen = look(rest)
+
+    succeed(ann, "DELETE", "/admin/v2/users/ada")
+    succeed(ann, "PUT", f"{topic}/subscriptions/billing")
+    assert rest.error("DELETE", f"{topic}?force=true", **seen) == CONFLICT
+
+    succeed(ann, "PUT", "/admin/v2/users/ada", USER.body)
+    succeed(rest, "PUT", f"{topic}/subscriptions/audit", **seen)
+
+
 def test_deletion_can_name_the_incarnation(rest: Rest) -> None:
     succeed(rest, "PUT", ORDERS)
     incarnation = rest.json(ORDERS)["incarnation"]
