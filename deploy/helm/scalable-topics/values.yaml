@@ -31,8 +31,9 @@ nodes:
   # Host names that clients use, besides those of the chart's Services and Ingress.
   allowedHosts: []
   # A node uses about one core. Add nodes instead of cores.
+  # An upload needs up to 768Mi of temporary files. A tenant can run three at once, and a node twelve.
   resources:
-    requests: {cpu: 500m, memory: 512Mi}
+    requests: {cpu: 500m, memory: 512Mi, ephemeral-storage: 2304Mi}
 
 # The listener for Pulsar's clients inside the cluster.
 binary:
