@@ -147,8 +147,7 @@ def _act(
 
     if preview or not yes:
         counted = call(preview=True, cursor=cursor, on_progress=partial(show_progress, outcome="found"))
-        for warning in counted["warnings"]:
-            output.warn(warning)
+        _warn(invocation, counted["warnings"])
         if preview or not counted["changed"]:
             _show_totals(invocation, counted, startCursor=counted["startCursor"])
             return
@@ -168,10 +167,18 @@ def _act(
         if cursor:
             output.warn(f"To continue, repeat the command with --cursor {cursor}")
         raise
+
+    if yes:
+        _warn(invocation, totals["warnings"])
     _show_totals(invocation, totals)
 
 
-def _show_totals(invocation: Invocation, totals: rest.QueueJobProgress, **more: str) -> None:
+def _warn(invocation: Invocation, warnings: list[str]) -> None:
+    for warning in warnings:
+        invocation.output.warn(warning)
+
+
+def _show_totals(invocation: Invocation, totals: rest.QueueJobProgress, **more: str | None) -> None:
     if totals["running"]:
         invocation.output.warn(
             f"Jobs that were left alone, because a handler may have them: {totals['running']:,}"
@@ -202,8 +209,7 @@ def dead_letter_key(invocation: Invocation, admin: Admin, /, **options: Any) -> 
             "A consumer holds the key. Try again when it has failed, or disconnect it."
         )
 
-    for warning in kept["warnings"]:
-        invocation.output.warn(warning)
+    _warn(invocation, kept["warnings"])
     invocation.output.document({"outcome": kept["outcome"], "deadLetterTopic": kept["deadLetterTopic"]})
 
 

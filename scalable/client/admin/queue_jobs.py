@@ -65,7 +65,7 @@ class QueueJobAdmin(RestClient):
         `since_ms`, `until_ms`, `text`, `fields` and `properties`), or with `all=True`. A job must meet all
         conditions. Jobs that arrive during the call are left alone.
 
-        `preview=True` only counts. Pass its `startCursor` as `cursor` to leave later jobs alone too.
+        `preview=True` only counts. Pass its `startCursor` as `cursor` to act on the counted jobs only.
         `on_progress` gets the totals after each request, whose `cursor` continues an interrupted call.
         """
         return self._act_on_jobs(topic, subscription, "run", options, {})
@@ -138,7 +138,7 @@ class QueueJobAdmin(RestClient):
         while True:
             page = self._object("POST", path, params=params, json=body)
             sums = {name: totals.get(name, 0) + page[name] for name in _TOTALS}
-            totals = page | sums | {"startCursor": totals.get("startCursor", page["startCursor"])}
+            totals = page | sums
 
             progress = cast("rest.QueueJobProgress", totals)
             if on_progress := options.get("on_progress"):

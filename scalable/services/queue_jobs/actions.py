@@ -60,7 +60,7 @@ class JobProgress(NamedTuple):
     undecoded: int
     scanned: int
     remaining: int
-    start_cursor: str
+    start_cursor: str | None
     cursor: str | None
     dead_letter_topic: TopicName | None = None
     published: Published | None = None
@@ -100,6 +100,7 @@ class JobAction:
 
         self._search = JobSearch(name, record, selection, cursor)
         self._claimed_meanwhile = 0
+        self._is_cut_short = False
 
     def perform(self, *, preview: bool, dead_letter_topic: TopicName | None = None) -> JobProgress:
         """Raises an error of reading a batch, or of `DeadLetterTopic`."""
@@ -122,7 +123,7 @@ class JobAction:
         else:
             changed = self._change(jobs)
 
-        progress = self._describe(changed)
+        progress = self._describe(changed, preview=preview)
         return progress._replace(dead_letter_topic=target.name if target else None, published=published)
 
     def list_warnings(self) -> list[str]:
@@ -133,6 +134,10 @@ class JobAction:
             )
         if self._include_running:
             warnings.append("A consumer that has such a job is not stopped, and may still finish it.")
+        if self._is_cut_short:
+            warnings.append(
+                "The jobs in this state are too scattered to count at once. Repeat this for the rest."
+            )
         if self._search.is_behind_transaction():
             warnings.append("Jobs behind an open transaction are left out. Repeat this when it has ended.")
         if self._record.replicated:
@@ -154,7 +159,7 @@ class JobAction:
             jobs for jobs in ranges if not self._is_running(jobs) and not (is_run and jobs.state == "ready")
         ]
 
-    def _describe(self, changed: int) -> JobProgress:
+    def _describe(self, changed: int, *, preview: bool) -> JobProgress:
         search = self._search
         running = count_jobs(list(filter(self._is_running, search.found))) + self._claimed_meanwhile
         undecoded = len(search.undecoded)
@@ -162,7 +167,14 @@ class JobAction:
         # A job that was named by its id is reported even if it has left the backlog.
         selected = search.scanned if self._selection.ids else count_jobs(search.found)
         skipped = max(0, selected - changed - running - (undecoded if self._selection.ids else 0))
-        cursor = search.encode_cursor() if search.remaining else None
+
+        start_cursor = None
+        if preview:
+            start_cursor, cursor = search.encode_preview_cursors()
+        else:
+            cursor = search.encode_cursor() if search.remaining else None
+        self._is_cut_short = search.remaining > 0 and cursor is None
+
         return JobProgress(
             changed,
             running,
@@ -170,7 +182,7 @@ class JobAction:
             undecoded,
             search.scanned,
             search.remaining,
-            search.start_cursor,
+            start_cursor,
             cursor,
         )
 

@@ -2,13 +2,17 @@
 
 Unlike `browse`, this visits only the backlog, and reads a batch only if the selection depends on its content.
 The first request fixes where each segment ends, and the cursor carries that, so later jobs are never found.
+
+A job's content is fixed, but its state changes. A preview therefore lists the offsets that it has *counted*,
+which are all that it has searched, except for the jobs in another state. The action searches only those.
 """
 
 import zlib
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import accumulate, chain, pairwise
 from sys import maxsize
 from typing import Annotated
 
@@ -16,7 +20,7 @@ import msgspec
 
 from scalable.domain.access import Subject
 from scalable.domain.names import TopicName
-from scalable.domain.ranges import Ranges, clip_ranges, count_offsets, merge_ranges
+from scalable.domain.ranges import Range, Ranges, clip_ranges, count_offsets, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.pending import Location
 from scalable.domain.subscriptions.queue_jobs import JobState, QueueJobs
 from scalable.metadata.subscriptions import SubscriptionRecord, read_seek_id
@@ -35,6 +39,8 @@ from scalable.utils.limited_process import LimitedProcess, LimitExceeded
 
 RANGES_PER_QUERY = 1_000
 MAX_QUERIES = 20
+MAX_GAPS = 10_000
+"""A preview ends when jobs in other states have cut its offsets this often, which bounds the cursor."""
 WAS_RESET = "the subscription has been reset since the jobs were counted, so count them again"
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=maxsize)]
@@ -62,13 +68,33 @@ class Selection:
 
 
 class _JobCursor(Cursor, frozen=True, array_like=True):
-    """`spans` has the offsets [first, end) that are left, by segment id."""
+    """Both sets of offsets are by segment id. With `is_counted`, a preview has judged the states."""
 
     timeline: _Number
     subscription_id: int
     seek_id: int
     checksum: int
-    spans: dict[_Number, tuple[_Number, _Number]]
+    is_counted: bool
+    unsearched: dict[_Number, list[_Number]]
+    counted: dict[_Number, list[_Number]]
+
+
+def _pack(offsets: Mapping[int, Ranges]) -> dict[int, list[int]]:
+    """Write the distances between the ranges' bounds, which compress well."""
+    return {
+        segment_id: [high - low for low, high in pairwise(chain((0,), *runs))]
+        for segment_id, runs in offsets.items()
+    }
+
+
+def _unpack(packed: Mapping[int, list[int]]) -> dict[int, Ranges]:
+    offsets = {}
+    for segment_id, distances in sorted(packed.items()):
+        bounds = list(accumulate(distances))
+        runs = merge_ranges(zip(bounds[::2], bounds[1::2], strict=False))
+        if runs := clip_ranges(runs, 0, maxsize):
+            offsets[segment_id] = runs
+    return offsets
 
 
 class JobSearch:
@@ -77,7 +103,6 @@ class JobSearch:
     Attributes:
         found: The matching jobs in order, as they were when the search passed them.
         undecoded: The jobs that might match, but could not be read completely.
-        start_cursor: Repeats this page, without any job that has arrived since.
     """
 
     def __init__(
@@ -90,11 +115,19 @@ class JobSearch:
         self._timeline = current_timeline()
         self._seek_id = read_seek_id(record.subscription_id)
 
-        self._offsets = self._select(self._read_spans() if cursor is None else self._resume(cursor))
+        self._cursor_text = cursor or ""
+        if cursor is None:
+            self._offsets, self._counted_before = self._select(self._read_spans()), {}
+            self._is_counted = False
+        else:
+            resumed = self._resume(cursor)
+            self._offsets, self._counted_before = _unpack(resumed.unsearched), _unpack(resumed.counted)
+            self._is_counted = resumed.is_counted
+
         self._position: Location = (0, 0)
         self.found: list[QueueJobs] = []
         self.undecoded: list[Location] = []
-        self.start_cursor = self.encode_cursor()
+        self._in_other_states: defaultdict[int, list[Range]] = defaultdict(list)
 
     def _read_spans(self) -> dict[int, tuple[int, int]]:
         storage, incarnation = get_storage(), self._record.incarnation
@@ -116,7 +149,7 @@ class JobSearch:
             for cursor in cursors
         }
 
-    def _resume(self, text: str) -> dict[int, tuple[int, int]]:
+    def _resume(self, text: str) -> _JobCursor:
         cursor = _JobCursor.decode(text)
         if cursor.subscription_id != self._record.subscription_id:
             raise invalid_cursor(text, "it is for another subscription, or for a deleted one of this name")
@@ -127,19 +160,20 @@ class JobSearch:
 
         if cursor.timeline != self._timeline:
             # After a restore of the database, other jobs can have these offsets.
-            ends = {segment_id: end for segment_id, (_, end) in cursor.spans.items()}
+            offsets = _unpack(cursor.counted) | _unpack(cursor.unsearched)
+            ends = {segment_id: runs[-1][1] for segment_id, runs in offsets.items()}
             verify_positions(
                 name=self._name,
                 timeline=cursor.timeline,
                 incarnation=self._record.incarnation,
                 positions=ends,
             )
-        return cursor.spans
+        return cursor
 
     def require_no_reset(self) -> None:
         """A reset makes finished jobs wait again, at offsets that the search covers but has not counted."""
         if read_seek_id(self._record.subscription_id) != self._seek_id:
-            raise invalid_cursor(self.start_cursor, WAS_RESET)
+            raise invalid_cursor(self._cursor_text, WAS_RESET)
 
     def is_behind_transaction(self) -> bool:
         """Return whether an open transaction hides messages that the selection may mean."""
@@ -185,12 +219,31 @@ class JobSearch:
         return sum(map(count_offsets, self._offsets.values())) - self.remaining
 
     def encode_cursor(self) -> str:
-        spans = {
-            segment_id: (runs[0][0], runs[-1][1]) for segment_id, runs in self._list_unsearched().items()
-        }
-        return _JobCursor(
-            self._timeline, self._record.subscription_id, self._seek_id, self._selection.checksum, spans
-        ).encode()
+        """Return the cursor of an action's next page."""
+        return self._encode(self._list_unsearched(), {}, is_counted=self._is_counted)
+
+    def encode_preview_cursors(self) -> tuple[str, str | None]:
+        """Return the cursor that begins the action, and that of the preview's next page, if it has one."""
+        counted, unsearched = self._list_counted(), self._list_unsearched()
+        start_cursor = self._encode(counted, {}, is_counted=True)
+
+        gaps = sum(len(runs) - 1 for runs in counted.values())
+        if not unsearched or gaps >= MAX_GAPS:
+            return start_cursor, None
+        return start_cursor, self._encode(unsearched, counted, is_counted=self._is_counted)
+
+    def _list_counted(self) -> dict[int, Ranges]:
+        counted, unsearched = dict(self._counted_before), self._list_unsearched()
+        for segment_id, runs in self._offsets.items():
+            left_out = merge_ranges(chain(self._in_other_states[segment_id], unsearched.get(segment_id, ())))
+            counted[segment_id] = merge_ranges(counted.get(segment_id, ()) + subtract_ranges(runs, left_out))
+        return {segment_id: runs for segment_id, runs in counted.items() if runs}
+
+    def _encode(
+        self, unsearched: Mapping[int, Ranges], counted: Mapping[int, Ranges], *, is_counted: bool
+    ) -> str:
+        origin = self._timeline, self._record.subscription_id, self._seek_id, self._selection.checksum
+        return _JobCursor(*origin, is_counted, _pack(unsearched), _pack(counted)).encode()
 
     def stop_at(self, location: Location) -> None:
         """End the page before a location, and leave the rest to the next page."""
@@ -216,24 +269,32 @@ class JobSearch:
                     return
 
                 store = SegmentKey(self._record.incarnation, min(unsearched))
+                runs = unsearched[store.segment_id]
                 candidates = get_storage().find_queue_jobs(
                     store,
                     subscription=self._record.name,
-                    offsets=unsearched[store.segment_id],
+                    offsets=runs[:RANGES_PER_QUERY],
                     max_ranges=RANGES_PER_QUERY,
                     with_times=selection.reads_content,
                 )
                 stop = self._add(store, candidates, matcher.call, scan, room)
                 stop = candidates.next_offset if stop is None else stop
+                if stop is None and len(runs) > RANGES_PER_QUERY:
+                    stop, _ = runs[RANGES_PER_QUERY]
                 self._position = (store.segment_id + 1, 0) if stop is None else (store.segment_id, stop)
 
     def _add(
         self, store: SegmentKey, candidates: FoundJobs, match: MatchBatch, scan: Scan, room: int
     ) -> int | None:
         """Add the matches. Return the offset at which to go on, unless all candidates were examined."""
-        by_batch = group_by_batch(
-            [jobs for jobs in candidates.ranges if self._selection.state in {None, jobs.state}]
-        )
+        in_state = []
+        for jobs in candidates.ranges:
+            if self._is_counted or self._selection.state in {None, jobs.state}:
+                in_state.append(jobs)
+            else:
+                self._in_other_states[store.segment_id].append((jobs.first, jobs.end))
+
+        by_batch = group_by_batch(in_state)
         payloads = read_payloads(store, list(by_batch), scan)
 
         for base_offset, batch_jobs in by_batch.items():

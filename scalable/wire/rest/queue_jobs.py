@@ -74,7 +74,7 @@ class QueueJobProgress(TypedDict):
     `running` counts the jobs that were left alone because a handler may have them, `skipped` those that had
     left the backlog or needed no change, and `undecoded` those that a search could not read. `scanned` and
     `remaining` count offsets. Repeat the request with `cursor` until that is null. To act on what a preview
-    has seen and on no later job, begin with the `startCursor` of its first page.
+    has counted and on no other job, begin with the `startCursor` of its last page.
     """
 
     changed: int
@@ -84,7 +84,7 @@ class QueueJobProgress(TypedDict):
     scanned: int
     remaining: int
     cursor: str | None
-    startCursor: str
+    startCursor: str | None
     deadLetterTopic: str | None
     warnings: list[str]
 

@@ -84,13 +84,17 @@ class Queue:
         assert response.status_code == 200, response.content
         return response.json()
 
+    def request_all(self, action: str, **body: object) -> list[Any]:
+        pages = [self.request(action, **body)]
+        while pages[-1]["cursor"]:
+            pages.append(self.request(action, **body | {"cursor": pages[-1]["cursor"]}))
+        return pages
+
     def act(self, action: str, offsets: Sequence[int] = (), **body: object) -> tuple[int, int, int]:
         """Request all pages, and return the changed, the running and the skipped jobs."""
         if offsets:
             body["jobs"] = [{"segmentId": 0, "offset": offset} for offset in offsets]
-        pages = [self.request(action, **body)]
-        while pages[-1]["cursor"]:
-            pages.append(self.request(action, **body | {"cursor": pages[-1]["cursor"]}))
+        pages = self.request_all(action, **body)
         changed, running, skipped = (
             sum(page[name] for page in pages) for name in ("changed", "running", "skipped")
         )
@@ -267,6 +271,37 @@ def test_search_spans_a_split_and_leaves_later_jobs(
 
     other_search = {"field": ["run=good"], "cursor": preview["startCursor"]}
     assert rest.error("POST", f"{QUEUE}/jobs/cancel", other_search) == (400, "invalid_parameter")
+
+
+def test_action_takes_the_jobs_that_had_the_state_when_they_were_counted(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(search, "RANGES_PER_QUERY", 2)
+    monkeypatch.setattr(search, "MAX_QUERIES", 1)
+    queue.publish(*"abcdefgh")
+    queue.claim(7)
+    for offset in (0, 2, 4, 6):
+        queue.fail(offset)
+
+    pages = queue.request_all("cancel?preview=true", state="retrying")
+    assert [page["changed"] for page in pages[:4]] == [1, 1, 1, 1]
+
+    queue.claim()
+    for offset in (1, 7):
+        queue.fail(offset)
+    queue.act("run", [2])
+    assert queue.act("cancel", state="retrying", cursor=pages[-1]["startCursor"]) == (4, 0, 0)
+    assert (queue.count(), queue.list_offsets("retrying")) == ([0, 2, 2, 0], [1, 7])
+
+
+def test_count_of_scattered_jobs_ends_with_a_warning(mixed: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "RANGES_PER_QUERY", 1)
+    monkeypatch.setattr(search, "MAX_QUERIES", 1)
+    monkeypatch.setattr(search, "MAX_GAPS", 1)
+
+    last = mixed.request_all("cancel?preview=true", state="running")[-1]
+    assert "Repeat this for the rest" in last["warnings"][-1]
+    assert mixed.act("cancel", state="running", includeRunning=True, cursor=last["startCursor"]) == (2, 0, 0)
 
 
 def test_action_says_that_it_leaves_out_the_jobs_behind_an_open_transaction(queue: Queue) -> None:

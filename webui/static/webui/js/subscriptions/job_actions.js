@@ -122,9 +122,9 @@ export function openJobAction(verb, { topic, subscription, state, job }) {
   const id = job && /** @type {Api.MessageId} */ ({ segmentId: job.segmentId, offset: job.offset });
   const controls = h("span", { class: "contents" });
 
-  // The preview fixes the cursor, so no later job is included. After an error, the action goes on from it.
-  /** @type {{cursor: ?string, count: number, offsets: number, totals: Totals}} */
-  let plan = { cursor: null, count: 0, offsets: 0, totals: noTotals() };
+  // The preview fixes the cursor, so no other job is included. After an error, the action goes on from it.
+  /** @type {{cursor: ?string, count: number, totals: Totals}} */
+  let plan = { cursor: null, count: 0, totals: noTotals() };
   let latestPreview = 0;
 
   /** @param {any} values */
@@ -158,7 +158,6 @@ export function openJobAction(verb, { topic, subscription, state, job }) {
 
     /** @type {Api.QueueJobProgress} */
     let page = await api.send(request(values, null, true));
-    const { startCursor } = page;
     add(totals, page);
     while (page.cursor && dialog.open && number === latestPreview) {
       const ratio = totals.scanned / (totals.scanned + page.remaining);
@@ -169,7 +168,7 @@ export function openJobAction(verb, { topic, subscription, state, job }) {
     if (number !== latestPreview) return null;
 
     showProgress();
-    plan = { cursor: startCursor, count: totals.changed, offsets: totals.scanned, totals: noTotals() };
+    plan = { cursor: page.startCursor, count: totals.changed, totals: noTotals() };
     const count = h("b", {}, format.count(totals.changed, "job"));
     const target = page.deadLetterTopic && [
       " ",
@@ -190,7 +189,7 @@ export function openJobAction(verb, { topic, subscription, state, job }) {
     try {
       while (own.cursor && dialog.open) {
         const text = `${format.number(own.totals.changed)} of ${format.count(own.count, "job")} done`;
-        const ratio = own.totals.scanned / own.offsets;
+        const ratio = Math.min(1, own.totals.changed / own.count);
         if (isStopping) {
           isStopping = false;
           showProgress(`Stopped with ${text}`, ratio);
