@@ -15,6 +15,7 @@ from scalable.domain.reports.capacity_views import is_stale
 from scalable.domain.reports.usage_history import DAY_MS, day_start_ms
 from scalable.domain.stats import HOUR_MS
 from scalable.metadata.clock import ClockTimestamp, database_now, milliseconds
+from scalable.metadata.dead_letters import IS_DEAD_LETTER_TOPIC
 from scalable.metadata.reports.daily import to_day
 from scalable.metadata.reports.usage_history import list_observed
 from scalable.models import (
@@ -23,6 +24,7 @@ from scalable.models import (
     CapacityUsage,
     ReplicationLink,
     ReplicationSource,
+    SubscriptionStats,
     Topic,
     TopicDelta,
     TopicGap,
@@ -64,6 +66,7 @@ def exclude_doubtful(topics: QuerySet[Topic], activity: Activity, *, report_day:
     was_used = Q(messages_out__gt=0)
     if activity == "unused":
         was_used |= Q(messages_in__gt=0)
+        topics = _exclude_waiting(topics)
 
     topic = OuterRef("pk")
     is_polled = Q(polled_at__gt=ClockTimestamp() - timedelta(seconds=STALE_AFTER_SECONDS))
@@ -75,3 +78,16 @@ def exclude_doubtful(topics: QuerySet[Topic], activity: Activity, *, report_day:
         ~Exists(ReplicationLink.objects.filter(topic=topic)),
         ~Exists(ReplicationSource.objects.filter(topic=topic)),
     )
+
+
+def _exclude_waiting(topics: QuerySet[Topic]) -> QuerySet[Topic]:
+    """Leave out the topics that are in use without traffic. They wait for a failure, a time or a message."""
+    # A backlog has no lag while all of its messages are delayed.
+    has_delayed_messages = Q(backlog__gt=0, lag_ms=0, has_lag=True)
+    # The consumer of a whole namespace also joins the topics that nobody needs.
+    has_own_consumers = Q(consumers__gt=0, subscription__multi_topic=False)
+
+    waiting = SubscriptionStats.objects.filter(
+        has_delayed_messages | has_own_consumers, subscription__topic=OuterRef("pk")
+    )
+    return topics.exclude(IS_DEAD_LETTER_TOPIC).filter(~Exists(waiting))

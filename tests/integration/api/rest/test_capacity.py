@@ -19,8 +19,12 @@ from scalable.models import (
     Namespace,
     ReplicationSource,
     StatsGap,
+    Subscription,
+    SubscriptionStats,
     Topic,
+    TopicDelta,
     TopicGap,
+    TopicStats,
 )
 from scalable.node.cluster_metrics import capacity_metrics
 from scalable.services.diagnosis import runs
@@ -335,6 +339,41 @@ def test_topic_is_not_unused_without_evidence(rest: Rest) -> None:
     call(rest, "DELETE", f"{ROOT}/{CLICKS}")
     create_topic(CLICKS)
     assert find_topics(rest, "unused") == []
+
+
+@pytest.mark.core
+def test_dead_letter_topic_is_not_unused(rest: Rest) -> None:
+    call(rest, "PUT", f"{ROOT}/{CLICKS}/properties", {"dead-letter-topic": "true"})
+
+    assert find_topics(rest, "unused") == list_usage(rest, "activity=unused") == []
+
+
+@pytest.mark.core
+def test_topic_with_a_message_that_is_not_due_is_not_unused(rest: Rest) -> None:
+    def publish_long_ago(**fields: int) -> None:
+        call(rest, "POST", f"{ROOT}/{CLICKS}/messages", {"value": "reminder", **fields})
+        TopicStats.objects.update(due_at_ms=0)
+        collect_stats()
+        TopicDelta.objects.all().delete()
+
+    call(rest, "PUT", f"{ROOT}/{CLICKS}/subscriptions/mailer?type=QUEUE")
+    publish_long_ago(deliverAtMs=4_000_000_000_000)
+    assert find_topics(rest, "unused") == []
+
+    call(rest, "DELETE", f"{ROOT}/{CLICKS}/subscriptions/mailer")
+    call(rest, "PUT", f"{ROOT}/{CLICKS}/subscriptions/abandoned")
+    publish_long_ago()
+    assert find_topics(rest, "unused") == [CLICKS]
+
+
+def test_topic_with_its_own_consumer_is_not_unused(rest: Rest) -> None:
+    call(rest, "PUT", f"{ROOT}/{CLICKS}/subscriptions/mailer")
+    collect_stats()
+    assert SubscriptionStats.objects.update(consumers=1) == 1
+    assert find_topics(rest, "unused") == []
+
+    Subscription.objects.update(multi_topic=True)
+    assert find_topics(rest, "unused") == [CLICKS]
 
 
 def test_unused_topics_are_unknown_without_a_current_report(rest: Rest) -> None:
