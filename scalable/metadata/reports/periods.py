@@ -53,6 +53,7 @@ SELECT %s, * FROM unnest(
     %s::bigint[], %s::bigint[], %s::float8[], %s::boolean[])
 """
 # A report leaves out the topics without traffic. A stored one has also lost the deleted topics.
+# A repeated report lacks the thresholds of a topic that was deleted meanwhile, so the earlier load stays.
 _WRITE_LOAD = """
 WITH judged AS (
     SELECT topic.id, load.topic IS NULL AS is_idle, load.peak_load, load.overloaded_minutes, load.is_complete
@@ -62,12 +63,13 @@ WITH judged AS (
         AS load (incarnation, topic, peak_load, overloaded_minutes, is_complete)
         ON load.incarnation = topic.incarnation
        AND load.topic = 'topic://' || topic.tenant || '/' || topic.namespace || '/' || topic.name
-    WHERE %(has_deleted_topics)s OR topic.topic_key IN (SELECT id FROM scalable_topic)
+    WHERE topic.topic_key IN (SELECT id FROM scalable_topic)
+       OR (%(has_deleted_topics)s AND (load.topic IS NULL OR load.peak_load IS NOT NULL))
 )
 UPDATE scalable_recordedusage SET
     peak_load = CASE WHEN is_idle THEN 0 ELSE judged.peak_load END,
     overloaded_minutes = CASE WHEN is_idle THEN 0 ELSE judged.overloaded_minutes END,
-    is_load_complete = coalesce(is_complete, %(is_report_complete)s)
+    is_load_complete = is_traffic_complete AND coalesce(is_complete, %(is_report_complete)s)
 FROM judged WHERE day = %(day)s AND topic_id = judged.id
 """
 

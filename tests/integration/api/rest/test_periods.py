@@ -10,7 +10,7 @@ import pytest
 from django.db.models import F
 
 from scalable.domain.reports.usage_history import DAY_MS, TopicDayUsage, day_start_ms
-from scalable.models import Namespace, RecordedTopic, Tenant, Topic
+from scalable.models import Namespace, RecordedTopic, RecordedUsage, Tenant, Topic
 from scalable.services.reports import periods
 from spark import usage
 from tasks.usage_export import import_days
@@ -228,3 +228,25 @@ def test_load_without_thresholds_is_unknown(rest: Rest, records: Records) -> Non
 
     total = records.query(rest, f"topic={ORDERS}")["total"]
     assert (total["peakLoad"], total["overloadedMinutes"], total["loadComplete"]) == (None, None, False)
+
+
+def test_repeated_report_keeps_the_load_of_a_deleted_topic(rest: Rest, records: Records) -> None:
+    records.export(0)
+    import_days(records.location)
+    store_report(records.days[0], topic_day(ORDERS, records.ids[ORDERS], peak_load=2, overloaded_minutes=5))
+
+    call(rest, "DELETE", f"{ROOT}/{ORDERS}")
+    store_report(records.days[0], topic_day(ORDERS, records.ids[ORDERS], peak_load=0, unjudged_minutes=60))
+
+    total = records.query(rest)["total"]
+    assert (total["peakLoad"], total["overloadedMinutes"], total["loadComplete"]) == (2, 5, True)
+
+
+def test_topic_that_was_out_of_reach_is_not_known_to_be_idle(rest: Rest, records: Records) -> None:
+    records.export(0)
+    import_days(records.location)
+    RecordedUsage.objects.filter(topic__name="orders").update(is_traffic_complete=False)
+    store_report(records.days[0], topic_day(CLICKS, records.ids[CLICKS]))
+
+    groups = records.query(rest, "namespace=acme/shop")["groups"]
+    assert {group["topic"]: group["loadComplete"] for group in groups} == {CLICKS: True, ORDERS: False}
