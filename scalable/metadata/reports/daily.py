@@ -112,6 +112,11 @@ def list_reports() -> list[ReportRecord]:
     ]
 
 
+def list_days_without_bytes() -> set[date]:
+    """Return the days whose report was made by version 0.9 or older."""
+    return set(TopicReport.objects.filter(bytes_in=None).values_list("report", flat=True).distinct())
+
+
 def add_up(topics: QuerySet[Topic], days: Iterable[date]) -> dict[date, Totals]:
     """Return the totals of those days on which one of the topics had load."""
     aggregates = {

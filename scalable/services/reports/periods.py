@@ -43,9 +43,14 @@ def store_day(record: DayRecord, topics: Sequence[TopicDayUsage]) -> None:
 
 
 def list_uncopied_reports() -> list[ReportRecord]:
-    """Return the reports whose load their day lacks. They are older than its stored usage."""
+    """Return the reports whose load their day lacks. They are older than its stored usage.
+
+    Those of version 0.9 are left out. One of their false peaks would become the peak of a whole month.
+    """
     copied_ms = {record.day: record.load_report_ms for record in periods.list_days()}
-    reports = [report for report in daily_metadata.list_reports() if report.day in copied_ms]
+    wanted_days = copied_ms.keys() - daily_metadata.list_days_without_bytes()
+
+    reports = [report for report in daily_metadata.list_reports() if report.day in wanted_days]
     return [report for report in reports if copied_ms[report.day] != report.created_at_ms]
 
 

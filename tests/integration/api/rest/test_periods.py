@@ -137,9 +137,10 @@ def test_load_outlives_its_topic_and_is_unknown_without_a_report(rest: Rest, rec
         }
 
     def store_overload(day: date, peak_load: float) -> None:
-        store_report(day, topic_day(CLICKS, records.ids[CLICKS], peak_load=peak_load, overloaded_minutes=5))
+        load = {"peak_load": peak_load, "overloaded_minutes": 5}
+        store_report(day, topic_day(CLICKS, records.ids[CLICKS], bytes_in=1, bytes_out=0, **load))
 
-    # These reports are older than the records, as after an upgrade.
+    # These reports are older than the records.
     store_overload(records.days[0], 2)
     records.export(0)
     import_days(records.location)
@@ -250,3 +251,16 @@ def test_topic_that_was_out_of_reach_is_not_known_to_be_idle(rest: Rest, records
 
     groups = records.query(rest, "namespace=acme/shop")["groups"]
     assert {group["topic"]: group["loadComplete"] for group in groups} == {CLICKS: True, ORDERS: False}
+
+
+def test_load_of_version_0_9_is_unknown_until_its_day_is_reported_again(rest: Rest, records: Records) -> None:
+    day = records.days[0]
+    store_report(day, topic_day(ORDERS, records.ids[ORDERS], peak_load=1.74, bytes_in=None))
+    records.export(0)
+    import_days(records.location)
+    report = records.query(rest)
+    assert (report["total"]["peakLoad"], report["daysLackingLoad"]) == (None, [str(day)])
+
+    store_report(day, topic_day(ORDERS, records.ids[ORDERS], peak_load=0.01, bytes_in=1, bytes_out=0))
+    report = records.query(rest)
+    assert (report["total"]["peakLoad"], report["daysLackingLoad"]) == (0.01, [])
