@@ -43,10 +43,13 @@ function scrollWhenFilled(top) {
 }
 
 export function rememberPlaces() {
+  // Reading the position on leaving would make Chromium compute all styles again, and delay the next page.
+  let top = 0;
+  addEventListener("scroll", () => (top = scrollY));
   addEventListener("pagehide", () => {
     sessionStorage.setItem(
       `place:${location.pathname}`,
-      JSON.stringify({ search: location.search, scrollY }),
+      JSON.stringify({ search: location.search, scrollY: top }),
     );
   });
 
