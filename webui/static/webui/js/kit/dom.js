@@ -2,6 +2,7 @@
 
 /** Elements that show data or code. A browser's translator would rewrite the key "red" as "rot". */
 const VERBATIM = "bdi, code, kbd, pre, tbody, textarea, .mono";
+const SKIPPED = new Set([null, undefined, false, ""]);
 
 const handlers = new WeakMap();
 let lastId = 0;
@@ -25,7 +26,8 @@ export const svg = (tag, attributes, ...children) =>
 export const verbatim = (...children) => h("span", { translate: "no" }, children);
 
 function build(element, attributes, children) {
-  for (const [name, value] of Object.entries(attributes ?? {})) {
+  for (const name in attributes) {
+    const value = attributes[name];
     if (value === null || value === undefined) continue;
     if (name.startsWith("on")) handlers.set(element, { ...handlers.get(element), [name]: value });
     else if (name === "style") setStyle(element, value);
@@ -35,7 +37,7 @@ function build(element, attributes, children) {
   }
   if (element.matches(VERBATIM)) element.setAttribute("translate", "no");
 
-  element.append(...toNodes(children));
+  for (const node of toNodes(children)) element.appendChild(node);
   return Object.assign(element, handlers.get(element));
 }
 
@@ -43,11 +45,14 @@ function setStyle(element, properties) {
   for (const [name, value] of Object.entries(properties)) element.style.setProperty(name, value);
 }
 
-function toNodes(children) {
-  return children
-    .flat(Infinity)
-    .filter((child) => ![null, undefined, false, ""].includes(child))
-    .map((child) => (child instanceof Node ? child : new Text(child)));
+/** This runs for every element, and `flat` and `filter` are slow. */
+function toNodes(children, nodes = []) {
+  for (const child of children) {
+    if (Array.isArray(child)) toNodes(child, nodes);
+    else if (child instanceof Node) nodes.push(child);
+    else if (!SKIPPED.has(child)) nodes.push(new Text(child));
+  }
+  return nodes;
 }
 
 /**

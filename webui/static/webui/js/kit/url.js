@@ -43,9 +43,18 @@ export function topicUrl(topic, tab = "overview", query = {}) {
 /** Return the URL of the list of a namespace's topics. A search would also find those of a namesake. */
 export const topicsUrl = (namespace) => pageUrl("topics", { namespace });
 
+let parsed = { search: "", query: new URLSearchParams() };
+
+/** Each link and each time in a table reads parameters, so parse them only when they have changed. */
+function currentQuery() {
+  const { search } = location;
+  if (search !== parsed.search) parsed = { search, query: new URLSearchParams(search) };
+  return parsed.query;
+}
+
 export const params = {
   /** @type {{(name: string): ?string, <T>(name: string, fallback: T): string|T}} */
-  get: (name, fallback = null) => new URLSearchParams(location.search).get(name) ?? fallback,
+  get: (name, fallback = null) => currentQuery().get(name) ?? fallback,
 
   /**
    * Return a non-negative integer, or `fallback` if the parameter is missing or malformed.
