@@ -313,6 +313,7 @@ function toDataset(series, index) {
   const { label, points, dashed = false, stepped = false, isLimit = false, isCount = false } = series;
   const token = series.color ?? (dashed ? "muted" : SERIES_COLORS[index % SERIES_COLORS.length]);
   const hasValue = (position) => Number.isFinite(points[position]?.[1]);
+  const isAlone = points.map((_, at) => hasValue(at) && !hasValue(at - 1) && !hasValue(at + 1));
   return {
     label,
     stepped,
@@ -325,7 +326,8 @@ function toDataset(series, index) {
     fill: isLimit
       ? { target: 0, above: color("success", 0.07), below: color("danger", 0.35) }
       : index === 0 && !dashed,
-    pointRadius: points.map((_, position) => (hasValue(position - 1) || hasValue(position + 1) ? 0 : 2)),
+    // An array makes Chart.js resolve every option for each point.
+    pointRadius: isAlone.includes(true) ? isAlone.map((alone) => (alone ? 2 : 0)) : 0,
   };
 }
 
