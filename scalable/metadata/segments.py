@@ -16,6 +16,7 @@ from scalable.domain.segments import NOT_SEALED_MS, Segment, SegmentState
 from scalable.metadata.clock import Milliseconds, milliseconds, to_datetime
 from scalable.models import Assignment, PrunedSegment
 from scalable.models import Segment as SegmentRow
+from scalable.wire.frames import SegmentFrame
 
 # Current segments
 
@@ -79,6 +80,36 @@ def _segment(row: Sequence[Any]) -> Segment:
         sealed_at_ms=NOT_SEALED_MS if sealed_at_ms is None else sealed_at_ms,
         entry_bucket_splits=tuple(splits),
     )
+
+
+def parse_frames(rows: Iterable[Sequence[Any]]) -> tuple[list[Segment], list[SegmentFrame]]:
+    """Convert the value of `LAYOUT_SEGMENTS` to the active segments and the frames of the sealed ones.
+
+    An old topic has thousands of sealed segments, and a frame is much cheaper to build than a `Segment`.
+    """
+    active, sealed = [], []
+    for row in rows:
+        segment_id, hash_start, hash_end, state, parent_ids, child_ids = row[:6]
+        if _STATES[state] is SegmentState.ACTIVE:
+            active.append(_segment(row))
+            continue
+
+        created_epoch, sealed_epoch, splits, created_at_ms, sealed_at_ms = row[6:_WIDTH]
+        frame = SegmentFrame(
+            segmentId=segment_id,
+            start=hash_start,
+            end=hash_end,
+            state=state,
+            parentIds=parent_ids,
+            childIds=child_ids,
+            createdAtEpoch=created_epoch,
+            sealedAtEpoch=sealed_epoch,
+            createdAtMs=created_at_ms,
+            sealedAtMs=NOT_SEALED_MS if sealed_at_ms is None else sealed_at_ms,
+            entryBucketSplits=splits,
+        )
+        sealed.append(frame)
+    return active, sealed
 
 
 def insert_segments(incarnation: int, segments: Iterable[Segment]) -> None:

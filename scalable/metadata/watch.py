@@ -20,10 +20,11 @@ from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.dead_letters import TOPIC_PROPERTY, is_declared
 from scalable.metadata.nodes import NODE_IS_ALIVE, PLACEMENT_URLS
-from scalable.metadata.segments import SEGMENTS_AS_JSON, parse_segments, read_segments
+from scalable.metadata.segments import SEGMENTS_AS_JSON, parse_frames, read_segments
 from scalable.metadata.subscriptions import INCARNATION
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
+from scalable.wire.frames import SegmentFrame
 
 BEFORE_ALL_EPOCHS = -1
 AFTER_ALL_EPOCHS = 2**63 - 1
@@ -98,7 +99,7 @@ DELETE FROM scalable_topicchange
 class TopicHead:
     """A topic's versions, leader and segment count, and the URLs of the nodes that get segments.
 
-    `segments` has those that were created or sealed after the requested epoch, sorted by id.
+    `active` and `sealed` have the segments that were created or sealed after the requested epoch, by id.
     """
 
     name: TopicName
@@ -109,7 +110,8 @@ class TopicHead:
     controller_url: str | None
     segment_count: int
     node_urls: list[str]
-    segments: list[Segment]
+    active: list[Segment]
+    sealed: list[SegmentFrame]
 
 
 @contextmanager
@@ -140,6 +142,7 @@ def read_head(incarnation: int, *, since_epoch: int, node_timeout_seconds: float
 
     tenant, namespace, name, epoch, revision, next_segment_id, term, *rest = rows[0]
     controller_url, segment_count, node_urls, segment_rows = rest
+    active, sealed = parse_frames(sorted(segment_rows))
     return TopicHead(
         name=TopicName(tenant, namespace, name),
         epoch=epoch,
@@ -149,7 +152,8 @@ def read_head(incarnation: int, *, since_epoch: int, node_timeout_seconds: float
         controller_url=controller_url,
         segment_count=segment_count,
         node_urls=node_urls,
-        segments=[segment for _, segment in sorted(parse_segments(segment_rows).items())],
+        active=active,
+        sealed=sealed,
     )
 
 

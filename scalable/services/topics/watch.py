@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from operator import attrgetter
 
 from django.conf import settings
 from django.utils import timezone
@@ -303,12 +304,9 @@ def _node_urls(head: TopicHead) -> frozenset[str]:
 
 def _frames(incarnation: int, head: TopicHead) -> dict[int, SegmentFrame]:
     """Name the node that serves each segment's stream reads, so that producers can write there."""
-    active = [segment for segment in head.segments if segment.is_active]
-    urls = place_segments(active, _node_urls(head), seed=incarnation, leader=head.controller_url)
-    return {
-        segment.segment_id: segment_frame(segment, node_url=urls.get(segment.segment_id, ""))
-        for segment in head.segments
-    }
+    urls = place_segments(head.active, _node_urls(head), seed=incarnation, leader=head.controller_url)
+    active = [segment_frame(segment, node_url=urls.get(segment.segment_id, "")) for segment in head.active]
+    return {frame.segmentId: frame for frame in sorted(head.sealed + active, key=attrgetter("segmentId"))}
 
 
 def _detail(incarnation: int, name: TopicName) -> TopicDetail:
