@@ -1,6 +1,6 @@
 """How the nightly Spark jobs grow from 1,000 to 10,000 busy segments.
 
-The load and the jobs are those of the scenario `spark`, with the default memory. It needs 30 GB of disk.
+The load and the jobs are those of the scenario `spark`, with the default memory. It needs 10 GB of disk.
 """
 
 from collections.abc import Iterator
