@@ -1,7 +1,8 @@
 """An upgrade from the last release's real code, under traffic from its SDK, beside a peer that keeps it.
 
 East is upgraded, and west is not. Both run applications, and replicate one topic to each other.
-East also has dead letters, and manages the topics of an attached Pulsar cluster.
+East also has dead letters, a rate limit, a pause and scheduled jobs.
+It manages the topics of an attached Pulsar cluster.
 """
 
 import json
@@ -28,6 +29,7 @@ from scalable.metadata.versions import BUILD, LAST_RELEASE
 from tests.support.attached_upgrade import AttachedPulsar
 from tests.support.client.steady_traffic import FAILING_SUBSCRIPTIONS
 from tests.support.databases import MigratedSandbox
+from tests.support.held_work import ORDERS, HeldWork
 from tests.support.pulsar import PulsarCluster
 from tests.support.upgrades import (
     STOP_TIMEOUT_SECONDS,
@@ -209,6 +211,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     east, west = installations
     connect(east, west)
     pulsar.attach()
+    held_work = HeldWork(east.urls)
     east_applications = east.start_applications(dead_letter_topic=CUSTOM_DEAD_LETTERS)
     west_applications = west.start_applications()
     east_applications.sources.append(west_applications)
@@ -226,6 +229,8 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
         check_traffic()
         with subtests.test(f"Pulsar {stage}"):
             pulsar.check()
+        with subtests.test(f"held work {stage}"):
+            held_work.check()
         with subtests.test(f"problems {stage}"):
             check_problems_are_true(east, pulsar.expected_problems)
 
@@ -268,6 +273,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     check_all("after the upgrade")
     check_replicated_subscriptions()
 
+    held_work.run_scheduled_job()
     apply_retention_to_dead_letters(east)
     redrive_all(east, east_applications)
     check_traffic()
@@ -288,6 +294,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     run_smoke_test(east)
     check_all("after going back")
     pulsar.drain()
+    held_work.finish()
 
     east_applications.stop_producers()
     west_applications.stop_producers()
@@ -447,6 +454,7 @@ def check_problems_are_true(installation: Installation, true_problems: set[tuple
             problem
             for problem in problems
             if (problem["details"]["cause"], problem["resource"]) not in expected
+            and problem["resource"] != ORDERS  # Its subscriptions lag on purpose.
         ] == []
 
 
