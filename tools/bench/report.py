@@ -99,8 +99,9 @@ def _section(result: Result) -> Iterator[str]:
         rows = [row for row in result.rows_with_baseline if row.sides == sides]
         yield _comparison_table(rows, has_values=rows[0] in result.rows_with_own_values)
 
-    if costs := [row for row in result.comparisons if not row.baseline]:
-        yield _table(("Measure", "Result"), ((row.label, _figure(row)) for row in costs))
+    if costs := [row for row in result.comparisons if not row.has_shown_baseline]:
+        lines = ((row.label, format_value(row.product_median, row.unit)) for row in costs)
+        yield _table(("Measure", "Result"), lines)
 
     yield "\n".join(f"* {row.label}: {row.note}" for row in result.comparisons if row.note)
     yield f"{_measured([result])} [All rounds and targets](../benchmarks/{name}.json)."

@@ -4,6 +4,7 @@ import math
 import operator
 import os
 import platform
+import re
 import statistics
 from collections.abc import Sequence
 from pathlib import Path
@@ -43,6 +44,11 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     goal: str = ""
     sides: tuple[str, str] = ("Baseline", "Result")
     note: str = ""
+
+    @property
+    def has_shown_baseline(self) -> bool:
+        """The manual describes one release, so a ratio to an earlier one stays in the JSON."""
+        return bool(self.baseline) and not re.fullmatch(r"\d+\.\d+\.\d+", self.sides[0])
 
     @property
     def baseline_median(self) -> float:
@@ -101,7 +107,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def rows_with_baseline(self) -> list[Comparison]:
-        return [row for row in self.comparisons if row.baseline]
+        return [row for row in self.comparisons if row.has_shown_baseline]
 
     @property
     def rows_with_own_values(self) -> list[Comparison]:

@@ -32,6 +32,7 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
     comparisons = [
         row(label="Produce 1 kB, batch (blocking)", unit="ms", required="<= 1", product=[1, 1, 1]),
         row(label="Once", unit="ms", baseline=[1], product=[9]),
+        row(label="Start", unit="s", sides=("0.9.0", "Now")),
         row(label="A small loss", unit="ms", product=[3, 3, 3]),
         row(label="Latency (asyncio)", unit="ms", required="<= 1"),
     ]
@@ -64,6 +65,7 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
     assert "| Once (single round) | 1 ms | 9 ms | **9.00x slower** |" in page
     assert "| Repeats | 6 |" in page
     assert "| Rate | 3x |" in page  # Other scenarios have this measure's values.
+    assert "| Start | 6 s |" in page  # The manual compares with no other release.
     assert "As it was." in page
     assert "Measured on 2026-01-01, with version 1.0 (test)." in page
 
