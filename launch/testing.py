@@ -18,7 +18,7 @@ TIERS = {
     "all": "",
 }
 """The marker expression of each tier."""
-DURATIONS = {"default": "about 5 minutes", "extended": "about 25 minutes", "all": "about 3 hours"}
+DURATIONS = {"default": "about 5 minutes", "extended": "about 20 minutes", "all": "about 4 hours"}
 MAX_WORKERS = 8
 
 

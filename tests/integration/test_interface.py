@@ -49,7 +49,7 @@ def test_exports_are_in_the_reference() -> None:
     assert not interface.read_exports().keys() - {*sections, *table_rows}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_recorded_name_is_protected_even_if_it_is_not_listed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -84,7 +84,7 @@ def test_only_breaking_changes_to_the_stable_sdk_are_found(monkeypatch: pytest.M
     }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(
     not (programs_home() / "oasdiff").exists(), reason="`./run check` has not needed to build oasdiff yet"
 )

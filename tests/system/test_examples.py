@@ -30,7 +30,7 @@ def example(node: LiveNode, name: str, *arguments: str) -> Iterator[subprocess.P
             process.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_order_goes_from_django_view_to_queue_worker(live_node: LiveNode) -> None:
     port, dead_letters = free_port(), "orders-shipping-DLQ"
     with (

@@ -216,6 +216,7 @@ def test_wheels_allow_the_locked_versions() -> None:
             assert all(pin.version in allowed.specifier for pin in locked.specifier), allowed
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("celery_worker_process")
 def test_client_wheel_is_small_and_works_on_its_lowest_versions(
     client_wheel: Path, live_node: LiveNode, tmp_path: Path

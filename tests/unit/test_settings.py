@@ -45,7 +45,7 @@ def test_only_expected_settings_are_unvalidated() -> None:
     assert strings == UNVALIDATED | PARSED_ELSEWHERE
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "name", sorted(name for name, (reader, _) in declared_settings().items() if reader in INVALID_VALUES)
 )
@@ -261,7 +261,7 @@ def test_unknown_setting_warning_omits_value(
     assert "hunter2" not in reported
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_known_settings_cause_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     names = [
         name for name in (*declared_settings(), *CLIENT_VARIABLES) if name.lower().startswith("scalable")

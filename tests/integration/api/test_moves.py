@@ -147,6 +147,7 @@ def test_classic_clients_follow_a_hand_back(processes: ProcessFactory) -> None:
             assert sorted(classic.process([consumer], len(sent))) == sent
 
 
+@pytest.mark.nightly
 def test_readers_keep_their_positions_and_their_seeks(cluster: Cluster) -> None:
     topic, old, new = cluster
     batches = [encode_batch([Record("key", b"%d" % number)], published_at_ms=number) for number in range(6)]
@@ -214,6 +215,7 @@ def test_seek_that_a_move_overtakes_fails(cluster: Cluster) -> None:
         assert client.expect(commands.Error).request_id == 3
 
 
+@pytest.mark.nightly
 def test_only_the_topics_sessions_close_and_receipts_come_first(cluster: Cluster) -> None:
     topic, old, new = cluster
     make_leader(old.url, make_topic("stays", segments=1).name)

@@ -23,6 +23,7 @@ def _audited(command: Command, *filters: str) -> list[tuple[str, str]]:
     return [(each["action"], each["target"]) for each in listed.body]
 
 
+@pytest.mark.nightly
 def test_manage_user(command: Command, tmp_path: Path) -> None:
     file = tmp_path / "password"
     for verb, *options in (("create", "--superuser"), ("set-password",)):
@@ -148,6 +149,7 @@ def test_failed_issue_leaves_no_file(command: Command, tmp_path: Path) -> None:
     assert not path.exists()
 
 
+@pytest.mark.nightly
 def test_grant_and_revoke_in_each_scope(command: Command) -> None:
     for scope in ("public", "public/default", "public/default/orders"):
         assert command("permissions", "grant", scope, "worker", "consume", "lookup").status == 0

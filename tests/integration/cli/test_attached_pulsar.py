@@ -14,7 +14,7 @@ from tests.support.pulsar import PulsarCluster
 from tests.support.scripted_issuer import SECRET, run_issuer
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_attach_use_and_detach(
     command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str, tmp_path: Path
 ) -> None:

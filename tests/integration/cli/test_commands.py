@@ -70,6 +70,7 @@ def test_every_command_has_help(offline_command: Command, name: str) -> None:
     assert "Usage: scalable-topics" in result.out
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -159,6 +160,7 @@ def test_every_spelling_of_json_option_applies_to_errors(
     assert offline_command(*argv, "topics", "list", "public/default").error["code"] == "unreachable"
 
 
+@pytest.mark.nightly
 def test_server_errors_map_to_exit_statuses(command: Command, topic: str) -> None:
     rejected = command("-o", "json", "topics", "create", topic)
     assert (rejected.status, rejected.error["code"]) == (1, "topic_exists")
@@ -339,6 +341,7 @@ def _read_to_the_end(leader: int) -> str:
     return shown.decode()
 
 
+@pytest.mark.nightly
 def test_json_lines_carry_keys_and_properties(command: Command, topic: str, tmp_path: Path) -> None:
     source = tmp_path / "lines"
     source.write_text('{"key": "k", "value": {"a": 1}, "properties": {"p": "q"}}\n{"value": "w"}\n')
@@ -365,6 +368,7 @@ def test_each_consumer_type_reads_messages_once(command: Command, topic: str, ki
     assert (idle.status, idle.out) == (0, "")
 
 
+@pytest.mark.nightly
 def test_unacknowledged_message_is_redelivered(command: Command, topic: str) -> None:
     command("produce", topic, "-m", "a")
     for _ in range(2):

@@ -22,6 +22,7 @@ PREVIEWS = {
 }
 
 
+@pytest.mark.nightly
 def test_setters_preview_and_a_change_can_be_restored(command: Command) -> None:
     command("topics", "create", "orders")
     assert "[applied]" in command("settings", "set", "orders", "backlogQuota", "5MB").out
@@ -41,6 +42,7 @@ def test_setters_preview_and_a_change_can_be_restored(command: Command) -> None:
     assert "5 MB -> no limit (default) [applied]" in command("settings", "restore", "orders", latest).out
 
 
+@pytest.mark.nightly
 def test_only_a_terminal_is_asked_before_harm(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     command("topics", "create", "orders")
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))

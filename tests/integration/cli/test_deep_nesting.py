@@ -16,6 +16,7 @@ def nested(depth: int) -> str:
     return "[" * depth + "]" * depth
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("depth", DEPTHS)
 @pytest.mark.parametrize(
     "argv",

@@ -19,7 +19,7 @@ STEP = re.compile(r"^\$ scalable-topics (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\+00:00")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_console_examples_match_output(command: Command, celery_worker_process: ManagedProcess) -> None:
     # The tests' servers have another default retention.
     page = PAGE.read_text().replace("Retention: 1 day (default)", "Retention: 0 seconds (default)")

@@ -35,6 +35,7 @@ def test_non_utf8_argument_is_rejected(offline_command: Command, argv: tuple[str
     assert offline_command(*argv).err.startswith("Error: Argument")
 
 
+@pytest.mark.nightly
 def test_binary_values_are_sent_unchanged(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)
     source = tmp_path / "lines"

@@ -60,6 +60,7 @@ def test_files_are_read(admin, produce):
     assert {topic: list_stored(admin, topic) for topic in expected} == expected
 
 
+@pytest.mark.nightly
 def test_refusals_name_the_line_and_the_option(admin, produce):
     for case in (case for case in CASES if case.refusal):
         result = produce(
@@ -77,6 +78,7 @@ def test_refusals_name_the_line_and_the_option(admin, produce):
             assert result.body["sent"] == 0 or case.id == "cut gzip", case.id
 
 
+@pytest.mark.nightly
 def test_dry_run_shows_the_first_messages_and_stores_nothing(admin, produce):
     admin.register_schema("orders", STOCK_SCHEMA["type"], STOCK_SCHEMA["schema"])
     table = "id;qty;price;sold\n" + "A1;3;9.5;true\n" * 12
@@ -94,6 +96,7 @@ def test_dry_run_shows_the_first_messages_and_stores_nothing(admin, produce):
     assert list_stored(admin) == []
 
 
+@pytest.mark.nightly
 def test_dry_run_shows_the_values_that_avro_would_store(admin, produce):
     admin.register_schema("orders", "AVRO", json.dumps(PARCEL))
 
@@ -103,6 +106,7 @@ def test_dry_run_shows_the_values_that_avro_would_store(admin, produce):
     assert report["lastMessage"]["value"] == '{"id":8,"kg":0.5,"sent":null}'
 
 
+@pytest.mark.nightly
 def test_table_that_is_read_twice_is_sent_once(admin, produce):
     admin.register_schema("orders", "AVRO", json.dumps(PARCEL))
     # The second reading starts in the middle of the first, which is beyond its first buffer.
@@ -114,6 +118,7 @@ def test_table_that_is_read_twice_is_sent_once(admin, produce):
     assert ([parcel["id"] for parcel in stored], stored[400]["kg"]) == (list(range(900)), 1250)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [(), ("-s", "reader", "--ack")])
 def test_consume_decodes_values(admin, command, options):
     admin.register_schema("orders", "AVRO", json.dumps(PARCEL))
@@ -134,6 +139,7 @@ def test_csv_export_keeps_negative_numbers(admin, command):
     assert [(row["key"], row["value"]) for row in rows] == [("-7", "-3.5"), ("-7", "'-3+A1")]
 
 
+@pytest.mark.nightly
 def test_export_is_copied_with_its_schema_except_in_a_dry_run(admin, command, produce):
     admin.register_schema("orders", "AVRO", '"long"')
     admin.create_topic("copy")
@@ -158,6 +164,7 @@ def test_import_reads_an_export_that_powershell_has_saved(admin, command, tmp_pa
     assert list_stored(admin) == [("ada", "3 apples")]
 
 
+@pytest.mark.nightly
 def test_line_that_cannot_be_sent_is_found_within_its_batch(admin, produce):
     rows = [f"k{number}:v\n" for number in range(2_500)]
     options = ("--key-separator", ":", "--name", "load", "--resume", "-n", "2", "-o", "json")
@@ -170,6 +177,7 @@ def test_line_that_cannot_be_sent_is_found_within_its_batch(admin, produce):
     assert (resumed["sent"], resumed["duplicates"]) == (2 * 1_267, 2 * 1_233)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ["stream", "queue", "checkpoint"])
 def test_consume_acknowledges_only_the_messages_that_it_prints(admin, command, produce, kind):
     produce("a.txt", "".join(f"{number}\n" for number in range(700)), "-k", "k")

@@ -41,6 +41,7 @@ def read_until_interrupted(
     return process.returncode, (first + rest).decode(), errors.decode()
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", KINDS)
 def test_ctrl_c_neither_loses_nor_repeats_messages(
     command: Command, live_node: LiveNode, tmp_path: Path, kind: str

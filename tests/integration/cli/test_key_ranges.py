@@ -18,7 +18,7 @@ TOPIC = "public/default/stuck"
 TARGET = (TOPIC, "-s", "billing")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_stuck_key_is_named_and_skipped(
     transactional_db: None, command: Command, live_node: LiveNode
 ) -> None:

@@ -49,6 +49,7 @@ def _body(command: Command, *arguments: str) -> Any:
     return result.body
 
 
+@pytest.mark.nightly
 def test_previews_change_nothing(command: Command, topic: str) -> None:
     before = _body(command, "topics", "get-metadata", topic)
     split = _body(command, "segments", "split", topic, "-s", "0", "--boundary", "100", "--preview")
@@ -271,6 +272,7 @@ def test_watch_namespace(command: Command, live_node: LiveNode) -> None:
     assert (absent.status, absent.error["code"]) == (1, "namespace_not_found")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "queue"])
 def test_consume_namespace(command: Command, kind: str) -> None:
     command("namespaces", "create", "public/many")

@@ -31,6 +31,7 @@ def printed(command: Command, *arguments: str) -> list[Any]:
     return [json.loads(line) for line in result.out.splitlines()]
 
 
+@pytest.mark.nightly
 def test_produce_reads_csv_and_json_lines(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)
     table, documents = tmp_path / "a.csv", tmp_path / "a.jsonl"
@@ -57,6 +58,7 @@ def test_produce_reads_csv_and_json_lines(command: Command, tmp_path: Path) -> N
         assert result.error["reason"].startswith(f"Input line {line} ")
 
 
+@pytest.mark.nightly
 def test_produce_sends_whole_json_values(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC, "-s", "1")
     source = tmp_path / "a.json"
@@ -91,6 +93,7 @@ def test_produce_sends_whole_json_values(command: Command, tmp_path: Path) -> No
     ]
 
 
+@pytest.mark.nightly
 def test_resume_counts_the_items_of_an_array(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)
     source = tmp_path / "a.json"
@@ -116,6 +119,7 @@ def test_resume_counts_the_items_of_an_array(command: Command, tmp_path: Path) -
     assert (report["sent"], report["duplicates"]) == (1, 2)
 
 
+@pytest.mark.nightly
 def test_produce_converts_other_encodings(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)
     table = tmp_path / "a.csv"
@@ -190,7 +194,7 @@ def piped_producer(
             os.close(writing)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_signal_flushes_piped_lines(command: Command) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         with piped_producer(command, number.name, "--flush-timeout", "60") as (process, pipe):
@@ -244,6 +248,7 @@ def test_usage_error_names_the_remedy(offline_command: Command, arguments: str, 
     assert (result.status, remedy in result.err) == (2, True)
 
 
+@pytest.mark.nightly
 def test_registered_schema_decodes_values(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
     pears = {"item": "pear", "count": 3, "note": None}
     value, definition = encode_avro(ORDER, pears), tmp_path / "order.avsc"
@@ -262,6 +267,7 @@ def test_registered_schema_decodes_values(command: Command, live_node: LiveNode,
     assert command("schemas", "get", TOPIC).status != 0
 
 
+@pytest.mark.nightly
 def test_export_and_import_keep_schemas(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
     definitions, export = [ORDER, ORDER.replace("item", "product")], tmp_path / "export.jsonl"
     value = encode_avro(ORDER, {"item": "pear", "count": 3, "note": None})

@@ -26,6 +26,7 @@ def list_values(admin: Admin) -> list[str]:
     return sorted(str(message.get("value")) for message in admin.browse_messages(TOPIC)["messages"])
 
 
+@pytest.mark.nightly
 def test_properties_are_merged_unless_replaced(command: Command, admin: Admin) -> None:
     for line, expected in {
         "set orders team=sales": {"team": "sales"},
@@ -38,7 +39,7 @@ def test_properties_are_merged_unless_replaced(command: Command, admin: Admin) -
         assert result.body["properties"] == admin.get_properties(TOPIC) == expected
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("target", [TOPIC, "public/default"])
 def test_policy_is_merged_unless_replaced(command: Command, admin: Admin, target: str) -> None:
     for line, expected in {
@@ -86,6 +87,7 @@ def test_merge_keeps_a_concurrent_change(
     assert read(admin, TOPIC) == {"team": "sales", "tier": "gold"}
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "options", ["--storage 1B --action drop_oldest", "--backlog 1B --action drop_oldest"]
 )
@@ -102,6 +104,7 @@ def test_script_must_allow_the_deletion_of_waiting_messages(
     assert command(*change, "--allow-disruption").status == 0
 
 
+@pytest.mark.nightly
 def test_allowed_disruption_is_still_reported(command: Command, admin: Admin) -> None:
     admin.create_subscription(TOPIC, "billing")
     admin.publish_messages(TOPIC, [{"value": "invoice"}])

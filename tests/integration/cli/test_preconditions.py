@@ -33,6 +33,7 @@ def test_mute_of_no_length_is_refused(offline_command: Command) -> None:
     assert "use unmute" in offline_command("webhooks", "mute", "on-call", "0s").err
 
 
+@pytest.mark.nightly
 async def test_block_depends_on_its_first_read_but_not_on_its_own_changes(
     transactional_db: None, live_node: LiveNode
 ) -> None:

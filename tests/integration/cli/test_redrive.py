@@ -65,6 +65,7 @@ def test_concurrent_redrives_publish_each_dead_letter_once(live_node: LiveNode) 
     assert all((each["properties"], each["eventTimeMs"]) == ({"a": "b"}, 5) for each in messages)
 
 
+@pytest.mark.nightly
 def test_redrive_restores_the_producer_and_schema_version(live_node: LiveNode) -> None:
     first, second = Schema(SchemaType.JSON, b'"bytes"'), Schema(SchemaType.JSON, b'"string"')
     for topic, schema in ((JOBS, first), (JOBS, second), (DEAD, second)):
@@ -94,6 +95,7 @@ def test_new_dead_letters_wait_for_the_next_redrive(live_node: LiveNode, command
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("selected", [[], ["-m", "0:0"]])
 def test_option_delivers_to_all_subscriptions(command: Command, selected: list[str]) -> None:
     create_subscription(name=JOBS, subscription="other", kind=SubscriptionType.STREAM)
@@ -150,7 +152,7 @@ def selection(*letters: Any) -> dict[str, Any]:
     return {"messages": [{"segmentId": each["segmentId"], "offset": each["offset"]} for each in letters]}
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("seed", range(4))
 def test_selected_and_bulk_redrives_publish_each_dead_letter_once(seed: int) -> None:
     chance, rest, done = random.Random(seed), Rest(), 0
@@ -285,6 +287,7 @@ def test_redrive_includes_a_dead_letter_that_a_trim_has_kept() -> None:
     assert [each["value"] for each in stored(JOBS)] == ["kept", "job"]
 
 
+@pytest.mark.nightly
 def test_edited_copy_takes_the_place_of_its_dead_letter(command: Command) -> None:
     add_dead_letters([1, 1, 1])
     ids = [f"{each['segmentId']}:{each['offset']}" for each in stored(DEAD)]
@@ -320,6 +323,7 @@ def count_reasons() -> list[tuple[str, int, int]]:
     return [(count["reason"], count["messages"], count["redriven"]) for count in reasons]
 
 
+@pytest.mark.nightly
 def test_discard_command_needs_a_confirmation(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     for key in range(3):
         fail(key, f"TimeoutError: order {key}" if key else "KeyError")
@@ -332,6 +336,7 @@ def test_discard_command_needs_a_confirmation(command: Command, monkeypatch: pyt
     assert command(*arguments, "--yes").body["discarded"] == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("options", "exported"), [((), 0), (("--all-subscriptions",), 2)])
 def test_export_has_only_the_copies_for_all_subscriptions(command, options, exported):
     add_dead_letters([1, 2])

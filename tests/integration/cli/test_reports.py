@@ -20,6 +20,7 @@ from tools.usage_history import build_topic_usage
 ORDERS, CLICKS = "public/default/orders", "public/default/clicks"
 
 
+@pytest.mark.nightly
 def test_commands_read_the_latest_report_unless_given_a_day(command: Command, tmp_path: Path) -> None:
     assert "no daily report" in command("reports", "topics").err
     incarnation = create_topic(ORDERS, maxSegments=2)

@@ -7,6 +7,7 @@ from tests.support.cli import Command
 TOPIC = "public/default/orders"
 
 
+@pytest.mark.nightly
 def test_set_replace_and_remove_a_schedule(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC)
     command("autoscale", "set-policy", TOPIC, "maxSegments=8")

@@ -20,6 +20,7 @@ def owner(command: Command, live_node: LiveNode) -> Iterator[Command]:
         assert admin.list_namespaces("acme") == []
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("celery_worker_process")
 def test_working_deployment_passes(owner: Command) -> None:
     result = owner("--no-spark")

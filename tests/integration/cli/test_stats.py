@@ -52,6 +52,7 @@ def test_pause_warns_and_is_listed_until_it_is_resumed(transactional_db: None, c
     assert "paused" not in command("subscriptions", "list", TOPIC).err
 
 
+@pytest.mark.nightly
 def test_writes_are_paused_listed_and_resumed(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC)
 
@@ -64,6 +65,7 @@ def test_writes_are_paused_listed_and_resumed(transactional_db: None, command: C
     assert "Runaway" not in command("writes", "status", TOPIC).out
 
 
+@pytest.mark.nightly
 def test_pause_of_a_colleague_is_kept_and_named(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC)
     name = TopicName.resolve(TOPIC)
@@ -81,6 +83,7 @@ def test_pause_of_a_colleague_is_kept_and_named(transactional_db: None, command:
     assert write_pauses.list_pauses(name=name) == []
 
 
+@pytest.mark.nightly
 def test_rate_limit_is_listed_until_it_is_removed(transactional_db: None, command: Command) -> None:
     billing = TOPIC, "-s", "billing"
     command("topics", "create", TOPIC)

@@ -153,6 +153,7 @@ main()
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "name", ["click", "scalable.client", "websockets", "rich.live", "scalable.cli.commands.watch"]
 )

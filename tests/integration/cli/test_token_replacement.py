@@ -72,6 +72,7 @@ def test_rotation_fails_no_publish(live_node: LiveNode, command: Command, tmp_pa
                 application.result()
 
 
+@pytest.mark.nightly
 def test_refusals_are_recorded(live_node: LiveNode, tmp_path: Path) -> None:
     for role, publish in PUBLISHERS.items():
         (tmp_path / role).write_text(issue_aged_token(role, left_seconds=-3_600).token)

@@ -20,6 +20,7 @@ def test_begin_inspect_and_end(command: Command) -> None:
     assert [row["abortReason"] for row in run("list", "--state", "aborted").body] == ["client"]
 
 
+@pytest.mark.nightly
 def test_abort_asks_before_it_discards_messages(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = "public/default/aborted"
     with Admin() as admin:

@@ -60,6 +60,7 @@ def random_layout(seed: int, steps: int) -> Layout:
     return layout
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(20))
 def test_each_segment_is_drawn_once(seed: int) -> None:
     layout = random_layout(seed, 30)

@@ -14,6 +14,7 @@ TOPIC = "public/default/cleared"
 TARGET = (TOPIC, "-s", "billing")
 
 
+@pytest.mark.nightly
 def test_undo_asks_before_it_repeats_messages(
     transactional_db: None, command: Command, live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -48,6 +49,7 @@ def test_undo_asks_before_it_repeats_messages(
         assert admin.get_subscription(TOPIC, "billing")["msgBacklog"] == 3
 
 
+@pytest.mark.nightly
 def test_undo_asks_before_it_skips_a_replay(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO())
     with Admin() as admin:

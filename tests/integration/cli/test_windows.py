@@ -56,10 +56,12 @@ def as_saved_by_notepad(text: str) -> bytes:
     return codecs.BOM_UTF8 + text.replace("\n", "\r\n").encode()
 
 
+@pytest.mark.nightly
 def test_worker_handles_a_message() -> None:
     assert run(WORKER).strip() == b"a job"
 
 
+@pytest.mark.nightly
 def test_text_survives_files_and_pipes(tmp_path: Path) -> None:
     source = tmp_path / "cities.txt"
     source.write_bytes(as_saved_by_notepad("München\n"))
@@ -89,6 +91,7 @@ def test_smoke_test_passes() -> None:
     assert b"ok  clean up" in run(CLI, "cluster", "smoke-test", "--no-spark")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_blocking", [True, False])
 def test_ctrl_c_sends_the_lines_of_a_pipe_that_stays_open(is_blocking: bool) -> None:
     reading, writing = os.pipe()

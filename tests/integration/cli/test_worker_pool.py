@@ -84,6 +84,7 @@ def test_mistake_is_reported_before_any_request(arguments, message, capsys):
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("stop", [WorkerCommand.press_ctrl_c, lambda pool: pool.process.terminate()])
 def test_first_process_creates_the_subscription_and_finishes_its_message_at_a_stop(shop, stop):
     pool = shop.start("--max-processes=3")
@@ -189,7 +190,7 @@ def test_killed_pool_leaves_no_process_behind(shop):
     assert len(pool.list_calls()) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_pool_without_processes_stops_when_its_subscription_is_deleted(shop, monkeypatch):
     shop.subscribe(suggested=0)
     look_up = worker_pool.find_ids

@@ -56,6 +56,7 @@ def fill(node: LiveNode, topic: str, count: int) -> None:
             producer.submit(f"k{number % 7}", str(number).encode())
 
 
+@pytest.mark.nightly
 def test_individual_acknowledgement(live_node: LiveNode, admin: Admin, topic: str) -> None:
     fill(live_node, topic, 60)
     args = (live_node.url, topic, "s", live_node.admin_token)
@@ -70,6 +71,7 @@ def test_individual_acknowledgement(live_node: LiveNode, admin: Admin, topic: st
     assert admin.get_subscription(topic, "s")["msgBacklog"] == 0
 
 
+@pytest.mark.nightly
 def test_checkpoint_commit_and_restore(live_node: LiveNode, topic: str) -> None:
     fill(live_node, topic, 30)
     args = (live_node.url, topic, live_node.admin_token)
@@ -168,6 +170,7 @@ def test_abort_withdraws_the_offered_message(busy_consumer: StreamConsumer, live
     assert busy_consumer.receive(60).value == b"1"
 
 
+@pytest.mark.nightly
 def test_pause_withdraws_the_offered_message(busy_consumer: StreamConsumer, admin: Admin, topic: str) -> None:
     admin.pause_subscription(topic, "s")
     wait_until(lambda: busy_consumer._consumer._receive_queue.is_subscription_paused)

@@ -100,6 +100,7 @@ async def _receive_all(consumer: Any) -> None:
         await consumer.receive()
 
 
+@pytest.mark.nightly
 async def test_callback_error_takes_priority_over_buffered_messages(live_node: LiveNode, topic: str) -> None:
     """Otherwise a busy consumer would never report the error."""
     async with (

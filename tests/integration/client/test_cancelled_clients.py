@@ -153,6 +153,7 @@ def test_transaction_is_aborted(live_node, admin, topic, cancel):
     assert admin.get_transaction(begun[0])["state"] == "ABORTED"
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("cancel", [cancel_scope, end_the_loop])
 def test_worker_finishes_its_message(live_node, admin, topic, cancel):
     admin.publish_messages(topic, [{"key": "key", "value": "job"}])

@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 WAIT_SECONDS = 60
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_consumers_block_deletion(live_node: LiveNode, admin: Admin, topic: str) -> None:
     url, token = live_node.url, live_node.admin_token
     admin.create_subscription(topic, "unused")
@@ -45,6 +45,7 @@ def test_producer_blocks_deletion_until_it_closes(live_node: LiveNode, admin: Ad
     admin.delete_topic(topic)
 
 
+@pytest.mark.nightly
 def test_only_a_new_client_creates_a_deleted_topic(live_node: LiveNode, admin: Admin, topic: str) -> None:
     url, token = live_node.url, live_node.admin_token
     admin.set_auto_creation("public/default", True)

@@ -64,6 +64,7 @@ def test_successor_gets_what_was_not_acknowledged(live_node: LiveNode, topic: st
     assert revoked == []
 
 
+@pytest.mark.nightly
 def test_successor_resumes_from_the_last_commit(live_node: LiveNode, topic: str) -> None:
     arguments = live_node.url, topic, live_node.admin_token
     holder: list[Any] = [CheckpointConsumer(*arguments, group="g")]
@@ -78,6 +79,7 @@ def test_successor_resumes_from_the_last_commit(live_node: LiveNode, topic: str)
         assert successor.receive(TIMEOUT_SECONDS).value == b"1"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [StreamConsumer, QueueConsumer])
 def test_open_transaction_can_still_commit(live_node: LiveNode, admin: Admin, topic: str, kind: Any) -> None:
     url, token = live_node.url, live_node.admin_token
@@ -106,7 +108,7 @@ def test_closed_consumer_does_not_warn(live_node: LiveNode, topic: str) -> None:
     assert not [warning for warning in caught if "subscription closed" in str(warning.message)]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_exit_waits_for_the_acknowledgements_and_a_child_does_nothing(
     live_node: LiveNode, topic: str
 ) -> None:

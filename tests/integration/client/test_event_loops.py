@@ -41,6 +41,7 @@ async def complete(call: Callable[[], object]) -> None:
         await asyncio.wait_for(result, TIMEOUT_SECONDS)
 
 
+@pytest.mark.nightly
 async def test_refused_calls_store_and_end_nothing(live_node: LiveNode, admin: Admin, topic: str) -> None:
     url, token = live_node.url, live_node.admin_token
     async with AsyncProducer(url, topic, token) as producer, AsyncTransactionClient(url, token) as client:
@@ -61,7 +62,7 @@ async def test_refused_calls_store_and_end_nothing(live_node: LiveNode, admin: A
     assert [record.value for record in stored_records(admin, topic)] == [b"accepted"]
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "queue", "checkpoint", "multi-topic"])
 async def test_refused_calls_take_no_message(
     live_node: LiveNode, admin: Admin, topic: str, kind: str

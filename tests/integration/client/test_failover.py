@@ -97,6 +97,7 @@ class ResponseLosingProxy(TcpProxy):
 LOST_RESPONSES = pytest.mark.parametrize("fault", ["cut", pytest.param("timeout", marks=pytest.mark.slow)])
 
 
+@pytest.mark.sweep(rest="nightly")
 @LOST_RESPONSES
 async def test_retried_write_is_applied_once(nodes: list[LiveNode], fault: str) -> None:
     """The first node's response is lost, so the second replays it by idempotency key."""
@@ -107,6 +108,7 @@ async def test_retried_write_is_applied_once(nodes: list[LiveNode], fault: str) 
         assert proxy.api_requests == 1
 
 
+@pytest.mark.nightly
 @LOST_RESPONSES
 async def test_mint_token_is_not_retried(live_node: LiveNode, fault: str) -> None:
     async with ResponseLosingProxy(live_node.url, fault) as proxy:
@@ -140,6 +142,7 @@ async def test_producer_and_consumer_survive_node_kill(
         await consumer.flush()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("end", [pytest.param(signal.SIGKILL, marks=pytest.mark.slow), signal.SIGTERM])
 async def test_leave_is_repeated_at_new_leader(processes: ProcessFactory, end: signal.Signals) -> None:
     """Segments are reassigned after the 7-second failover, well before the 60-second grace period."""
@@ -173,6 +176,7 @@ async def test_late_leave_does_not_evict_successor(nodes: list[LiveNode]) -> Non
             await wait_for_segments(stays, 1)
 
 
+@pytest.mark.nightly
 async def test_flushing_consumer_does_not_evict_successor(
     processes: ProcessFactory,
 ) -> None:

@@ -42,7 +42,7 @@ def subscribe(kind: str, node: LiveNode, admin: Admin, topic: str, serializer: S
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_interrupted_consumer_calls_lose_nothing(live_node: LiveNode, admin: Admin, topic: str) -> None:
     fill(live_node, topic, 20)
     for kind in KINDS:
@@ -89,6 +89,7 @@ def test_slow_serializer_decodes_each_message_once(live_node: LiveNode, topic: s
         assert [each.value for each in consumer.receive_batch(9, WAIT_SECONDS)] == decoded == [b"0", b"1"]
 
 
+@pytest.mark.nightly
 def test_interrupted_close_can_be_repeated(live_node: LiveNode, topic: str) -> None:
     fill(live_node, topic, 5)
     consumer = CheckpointConsumer(live_node.url, topic, live_node.admin_token, group="g", name="a")

@@ -33,7 +33,7 @@ CLIENTS: dict[str, Make] = {
 }
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", CLIENTS)
 async def test_client_cannot_be_restarted(live_node: LiveNode, topic: str, kind: str) -> None:
     client = CLIENTS[kind](live_node.url, topic, live_node.admin_token)
@@ -48,6 +48,7 @@ async def test_client_cannot_be_restarted(live_node: LiveNode, topic: str, kind:
         await client.start()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", MEMBERS)
 async def test_cancelled_start_gives_its_keys_back(
     live_node: LiveNode, admin: Admin, topic: str, kind: str

@@ -46,7 +46,7 @@ def submit_all(producer: Producer) -> None:
         producer.submit("key", value)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_publish_limit_slows_producers_and_requests_and_loses_nothing(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

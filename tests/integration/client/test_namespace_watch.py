@@ -40,6 +40,7 @@ async def wait_for_topics(watch: AsyncNamespaceWatch, *names: str) -> None:
     await watch.wait_for(lambda topics: topics == {topic_name(name) for name in names}, WAIT_SECONDS)
 
 
+@pytest.mark.nightly
 async def test_watch_tracks_changes_across_reconnects(
     live_node: LiveNode, admin: Admin, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -58,7 +58,7 @@ async def test_prefetch_is_capped_at_node_permits(limited_node: LiveNode, kind: 
     assert sorted(keys) == sorted(map(str, range(MESSAGES)))
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("key_bytes", [10, 60_000])
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 async def test_oversized_message_fails_without_stopping_producer(

@@ -203,6 +203,7 @@ async def test_suspects_run_concurrently_and_in_order(live_node: LiveNode, topic
 # Failing and slow keys
 
 
+@pytest.mark.nightly
 async def test_failing_keys_wait_without_a_division_until_they_are_skipped(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -269,6 +270,7 @@ async def test_retry_delay_and_attempts_move_with_the_key(
     assert attempts == {"late": 1, "soon": 3}
 
 
+@pytest.mark.nightly
 async def test_seek_replays_a_failing_key_in_order(live_node: LiveNode, admin: Admin, topic: str) -> None:
     admin.create_subscription(topic, "keeper")
     await fill(live_node, topic, 0, 20, keys=2)
@@ -352,6 +354,7 @@ async def test_stuck_key_blocks_only_itself_across_a_split_a_merge_and_a_join(
 # Dead letters
 
 
+@pytest.mark.nightly
 async def test_key_continues_after_a_dead_letter_that_can_be_traced_and_redriven(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -404,6 +407,7 @@ async def test_blocked_key_passes_the_redrive_of_another_subscription(
     assert (handled, backlog(admin, topic)) == ([3, 1, 2], 0)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("is_multi_topic", [False, True])
 async def test_acknowledgements_of_a_handler_cover_no_other_message(
     live_node: LiveNode, admin: Admin, topic: str, is_multi_topic: bool
@@ -439,7 +443,7 @@ async def test_acknowledgements_of_a_handler_cover_no_other_message(
     assert (journal.numbers, backlog(admin, topic)) == ({"slow": [0, 1], "quick": [2, 3, 4]}, 0)
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("style", ["async", "blocking", "flushed", "joined", "refused"])
 async def test_abort_disturbs_no_other_key(live_node: LiveNode, admin: Admin, topic: str, style: str) -> None:
     keys = ["slow", "bad", "a", "b", "c"]
@@ -485,6 +489,7 @@ async def test_abort_disturbs_no_other_key(live_node: LiveNode, admin: Admin, to
     assert backlogs == [4, 3, 2, 1]  # Each commit includes its acknowledgement.
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["abort", "later abort", "later commit"])
 async def test_transaction_decides_about_the_message_although_the_handler_returns(
@@ -510,6 +515,7 @@ async def test_transaction_decides_about_the_message_although_the_handler_return
     assert journal.numbers == {"a": [0, 1] if ending == "later commit" else [0, 0, 1], "b": [2]}
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("has_committed", [False, True])
 async def test_unanswered_commit_makes_a_dead_letter_only_if_it_failed(
@@ -540,6 +546,7 @@ async def test_unanswered_commit_makes_a_dead_letter_only_if_it_failed(
     assert len(admin.browse_messages(letters)["messages"]) == (0 if has_committed else 1)
 
 
+@pytest.mark.nightly
 async def test_abort_of_a_delivery_from_before_a_seek_does_not_delay_the_replay(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -572,6 +579,7 @@ async def refuse_commit_on_failure(
         raise
 
 
+@pytest.mark.nightly
 async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -590,6 +598,7 @@ async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
     assert (journal.failures, [each["value"] for each in letters]) == ({"bad": 3}, ["0"])
 
 
+@pytest.mark.nightly
 async def test_abort_of_another_handler_does_not_repeat_a_dead_letter(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -641,6 +650,7 @@ async def test_key_waits_until_its_dead_letter_is_stored(
     assert [each["value"] for each in admin.browse_messages(letters)["messages"]] == ["0"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("suffix", ["-group-DLQ", "-failed"])
 async def test_multi_topic_worker_does_not_read_its_dead_letters(
     live_node: LiveNode, admin: Admin, topic: str, suffix: str

@@ -134,6 +134,7 @@ def test_pause_reaches_new_nodes_and_ends_by_itself_without_notifications(
         wait_until(lambda: not admin.get_subscription(topic.name, kinds[0])["pause"])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "queue"])
 async def test_running_messages_finish_and_retries_wait(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
@@ -242,6 +243,7 @@ async def test_pauses_under_traffic_lose_repeat_and_reorder_nothing(
         assert by_key == [sorted(values) for values in by_key]
 
 
+@pytest.mark.nightly
 def test_blocking_consumers_hold_back_prefetched_messages(live_node: LiveNode, admin: Admin) -> None:
     topic = make_topic(segments=1)
     store_numbers(topic, 10)
@@ -303,6 +305,7 @@ async def test_reconnect_and_skip_during_a_pause_need_no_notifications(
         assert (await consumer.receive(TIMEOUT_SECONDS)).value == LAST
 
 
+@pytest.mark.nightly
 async def test_paused_worker_hands_over_its_queued_messages(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

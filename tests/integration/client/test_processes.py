@@ -126,6 +126,7 @@ def test_missing_sigterm_handler_is_reported_once(live_node: LiveNode, topic: st
     assert result.stderr.count("install_sigterm_handler()") == 1
 
 
+@pytest.mark.nightly
 def test_exit_waits_for_callbacks(live_node: LiveNode, admin: Admin, topic: str) -> None:
     script = (
         "other = Producer(**lingering); "
@@ -135,6 +136,7 @@ def test_exit_waits_for_callbacks(live_node: LiveNode, admin: Admin, topic: str)
     assert [record.value for record in stored_records(admin, topic)] == [b"v", b"forwarded"]
 
 
+@pytest.mark.nightly
 def test_exit_reports_messages_that_cannot_be_flushed(live_node: LiveNode, topic: str) -> None:
     script = "loop = asyncio.new_event_loop(); loop.run_until_complete(unclosed()); loop.close()"
     assert f"{topic} has 1 unconfirmed" in run(script, live_node, topic).stderr

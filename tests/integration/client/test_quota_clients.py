@@ -37,7 +37,7 @@ def test_rejected_producer_continues_in_order(live_node: LiveNode, admin: Admin,
     assert values == [b"%d" % number for number in range(MESSAGES)]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_batch_that_several_segments_reject_raises_once(live_node: LiveNode, admin: Admin) -> None:
     admin.create_topic("wide", initial_segments=8)
     admin.set_quota("wide", storage_bytes=1)

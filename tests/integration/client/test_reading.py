@@ -73,6 +73,7 @@ def read_step(stream: Stream, progress: Progress) -> Progress:
     return progress
 
 
+@pytest.mark.nightly
 def test_load_up_to_the_present_moves_the_watermark_when_its_producer_closes(
     stream: Stream, live_node: LiveNode
 ) -> None:

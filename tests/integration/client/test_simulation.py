@@ -36,7 +36,7 @@ def test_guarantees_hold_in_memory(seed: int) -> None:
     simulate(Scenario.draw(seed))
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.django_db
 @pytest.mark.parametrize("seed", list_seeds(5))
 def test_guarantees_hold_on_postgresql(seed: int) -> None:
@@ -85,7 +85,7 @@ def test_healthy_keys_keep_up_while_others_fail_slowly_and_recover(concurrency: 
     assert all(each.started_at < 250 for each in entries if each.failures)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("concurrency", [2, 8])
 def test_retries_that_time_out_leave_handlers_for_healthy_keys(concurrency: int) -> None:
     scenario = replace(

@@ -28,7 +28,7 @@ def tokens(admin: Admin, topic: str) -> dict[str, str]:
     return {role: admin.mint_token(role)["token"] for role in ("billing", "stranger")}
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("is_prepared", [False, True], ids=["created", "prepared"])
 @pytest.mark.parametrize("kind", CONSUMERS)
 def test_only_the_role_of_a_subscription_can_consume_it(
@@ -52,7 +52,7 @@ def test_only_the_role_of_a_subscription_can_consume_it(
     assert admin.get_subscription(topic, "s")["roles"] == ["billing"]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("endpoint", ["controller", "consume", "queue", "holds"])
 async def test_socket_closes_when_its_subscription_goes_to_another_role(
     live_node: LiveNode, admin: Admin, topic: str, tokens: dict[str, str], endpoint: str
@@ -90,6 +90,7 @@ async def test_role_cannot_end_the_session_of_another(
         assert [each["connected"] for each in admin.get_subscription(topic, "s")["consumers"]] == [True]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("endpoint", ["transactions", "producers"])
 async def test_socket_without_a_topic_closes_with_the_last_grant(
     live_node: LiveNode, admin: Admin, topic: str, endpoint: str

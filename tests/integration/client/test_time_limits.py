@@ -136,7 +136,7 @@ def test_limit_in_a_finalizer_is_not_lost(topic: str) -> None:
         assert consumer.receive(TIMEOUT_SECONDS).value == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_send_leaves_the_producer_usable(admin: Admin, topic: str) -> None:
     numbers = iter(range(10_000))
     with Producer(topic=topic, serializer=JSON) as producer:
@@ -145,7 +145,7 @@ def test_send_leaves_the_producer_usable(admin: Admin, topic: str) -> None:
     assert stored == sorted(set(stored))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_commit_after_an_interrupted_send_neither_waits_nor_repeats_the_limit(topic: str) -> None:
     def commit() -> None:
         try:
@@ -231,6 +231,7 @@ def test_schema_decoder(admin: Admin, topic: str) -> None:
     assert expire_at_each_line(partial(decoder.decode, topic, b"text", version)) == "text"
 
 
+@pytest.mark.nightly
 def test_worker_finishes_its_message_and_raises_the_limit(admin: Admin, topic: str) -> None:
     async def handle(message: Any) -> None:
         expire()

@@ -18,6 +18,7 @@ def address(node: LiveNode, url: str | None = None) -> ServiceAddress:
     return ServiceAddress(url or node.url, node.admin_token)
 
 
+@pytest.mark.nightly
 async def test_split_during_disconnect_is_seen_after_reconnect(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
@@ -41,6 +42,7 @@ async def test_split_during_disconnect_is_seen_after_reconnect(
     assert seen == sorted(set(seen)), "revisions must strictly increase"
 
 
+@pytest.mark.nightly
 async def test_recreated_topic_stops_watch(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with (
         TcpProxy(live_node.url) as proxy,

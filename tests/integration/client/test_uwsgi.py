@@ -125,6 +125,7 @@ def test_all_workers_start_after_a_submit(start: Start, admin: Admin, options: l
     site.process.kill_group()  # uWSGI can miss a SIGTERM that comes so soon.
 
 
+@pytest.mark.nightly
 def test_idle_worker_flushes_and_exits_on_sigterm(start: Start, admin: Admin) -> None:
     site = Site(start, "--enable-threads")
     site.get("linger")

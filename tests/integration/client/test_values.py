@@ -30,7 +30,7 @@ def test_null_differs_from_empty(name: str) -> None:
         assert [message["value"] for message in admin.peek(name, "s", count=4)] == [None, "", "w6k=", None]
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["Stream", "Checkpoint", "Queue", "MultiTopicStream", "MultiTopicQueue"])
 def test_consumer_decodes_values_and_survives_a_bad_one(admin: Admin, name: str, kind: str) -> None:
     admin.set_properties(name, {"test": name})

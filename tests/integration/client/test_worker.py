@@ -228,6 +228,7 @@ def test_rejection_chooses_the_delay_on_any_topic(live_node: LiveNode, admin: Ad
     assert backlog(admin, topic) == 1
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["queue", "limited-queue", "stream"])
 def test_slow_handler_and_waiting_messages_do_not_time_out(
@@ -273,7 +274,7 @@ def test_worker_that_may_not_store_dead_letters_stops(live_node: LiveNode, admin
     assert backlog(admin, topic) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_dead_letter_in_a_background_thread_does_not_warn_about_sigterm(
     live_node: LiveNode, topic: str
 ) -> None:
@@ -295,7 +296,7 @@ with Worker(AsyncQueueConsumer(topic={topic!r}, subscription="tasks", max_delive
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_handler_that_outlasts_the_shutdown_is_redelivered_without_losing_an_attempt(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -385,7 +386,7 @@ def test_command_finishes_the_running_handler_on_sigterm(
         assert consumer.receive(WAIT_SECONDS).deliveries == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_command_dead_letters_on_an_exclusive_stream(live_node: LiveNode, admin: Admin, topic: str) -> None:
     publish(live_node, topic, ("k", "job"))
     arguments = f"worker {topic} builtins:int -s tasks --type stream --exclusive --max-deliveries 1"

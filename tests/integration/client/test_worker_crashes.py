@@ -69,7 +69,7 @@ def dead_letters(admin: Admin, topic: str) -> set[tuple[object, str | None]]:
     return {(each["value"], each["properties"].get("failure-reason")) for each in letters}
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("consumer", "grace_seconds", "limit"),
     [
@@ -123,6 +123,7 @@ with contextlib.suppress(HandlerStuck):
     assert dead_letters(admin, topic) == {("hang", "The handler exceeded its time limit of 1 s")}
 
 
+@pytest.mark.nightly
 def test_stuck_thread_ends_a_process_that_carries_on(live_node: LiveNode, topic: str, run: Run) -> None:
     asyncio.run(publish(live_node, topic, [("k", "hang")]))
     code = """
@@ -158,6 +159,7 @@ assert gc.isenabled()
     assert run(code) == (0, ["hang"])
 
 
+@pytest.mark.nightly
 def test_thread_that_outlasts_the_shutdown_ends_a_process_that_carries_on(
     live_node: LiveNode, topic: str, run: Run
 ) -> None:

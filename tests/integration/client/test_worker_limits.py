@@ -98,7 +98,7 @@ def dead_letters(admin: Admin, topic: str) -> list[tuple[Any, str]]:
 # The time limit
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["queue", "stream"])
 async def test_cancelled_job_becomes_the_only_dead_letter(
     live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs, kind: str
@@ -182,6 +182,7 @@ async def test_retry_waits_for_the_thread_of_a_failed_async_handler(
     assert starts == {b"hang": 1}
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "handler"), [("queue", "blocking"), ("stream", "to_thread")])
 async def test_next_worker_does_not_overlap_a_thread_that_outlasts_the_shutdown(
@@ -254,6 +255,7 @@ async def test_running_job_is_not_started_again_after_a_reconnect(
 # Prefetch
 
 
+@pytest.mark.nightly
 async def test_jobs_behind_a_long_one_go_to_another_worker_without_losing_an_attempt(
     live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs
 ) -> None:

@@ -64,6 +64,7 @@ async def test_silent_commit_has_an_unknown_outcome_and_releases_its_locks(datab
     await run(replacement.execute, "SET lock_timeout = '50s'; SELECT pg_advisory_xact_lock(33)")
 
 
+@pytest.mark.nightly
 async def test_one_silent_connection_replaces_the_whole_pool(
     database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -76,6 +77,7 @@ async def test_one_silent_connection_replaces_the_whole_pool(
     assert database.wrapper.connection.server.silence_seconds == 2 * SILENCE_SECONDS
 
 
+@pytest.mark.nightly
 async def test_statement_that_does_not_fit_the_buffers_is_given_up(database: Database) -> None:
     connection = await database.connect()
     database.proxy.silence()
@@ -94,6 +96,7 @@ async def test_connection_is_given_up_if_new_ones_are_silent_too(database: Datab
     database.proxy.resume_responses()
 
 
+@pytest.mark.nightly
 async def test_silent_connection_behind_a_pooler_is_given_up(database: Database) -> None:
     connection = await database.connect()
     connection.session = None
@@ -102,6 +105,7 @@ async def test_silent_connection_behind_a_pooler_is_given_up(database: Database)
         await run(connection.execute, "SELECT 1")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("options", "limit_seconds", "finishes"),
     [("", 60, True), ("", 0, False), ("-c statement_timeout=60s -c role=pg_read_all_data", 0, True)],
@@ -118,6 +122,7 @@ async def test_running_statement_is_awaited_up_to_its_limit(
             await run(execute, "SELECT pg_sleep(50)")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_upload", [True, False])
 async def test_slow_connection_is_alive(database: Database, is_upload: bool) -> None:
     connection, size = await database.connect(), 3_000_000

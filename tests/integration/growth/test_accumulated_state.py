@@ -119,6 +119,7 @@ def add_schemas(group: Group, versions: range) -> None:
     )
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("grow", [add_subscriptions, add_aborted])
 def test_message_path_is_flat(grow: Callable[[Group, int], None]) -> None:
     groups = make_group("small"), make_group("large")

@@ -56,6 +56,7 @@ def store_report(topics: list[str]) -> None:
     store_capacity(days, usages)
 
 
+@pytest.mark.nightly
 def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> None:
     rest, runs = Rest(), Runs(monkeypatch, seconds_ago=1_800)
     topics: list[str] = []

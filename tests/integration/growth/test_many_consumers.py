@@ -250,7 +250,7 @@ def test_consumer_that_leaves_during_its_read_holds_up_nobody(make_group: MakeGr
     group.catch_up()
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("cache_bytes", [1, 8_000, 2**20])
 @pytest.mark.parametrize(("seed", "replicated"), [(0, False), (1, False), (2, True)])
 def test_consumers_at_any_pace_get_exactly_their_messages(

@@ -50,6 +50,7 @@ def measure(action: Callable[[], object]) -> float:
     return (time.perf_counter() - started_at) * 1_000
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("scheduled", [6_000, pytest.param(1_000_000, marks=pytest.mark.nightly)])
 def test_first_pages_ignore_scheduled_jobs(
     rest: Rest, scheduled: int, record_property: Callable[..., None]
@@ -67,6 +68,7 @@ def test_first_pages_ignore_scheduled_jobs(
             assert_not_grown(small, large, factor=2)
 
 
+@pytest.mark.nightly
 def test_actions_and_sweeps_ignore_scheduled_jobs(rest: Rest) -> None:
     paths = [make_queues(rest, size) for size in (1_000, 4_000)]
     execute(

@@ -187,6 +187,7 @@ def test_eviction_measures_the_topic_without_a_lock(
     assert quotas.measure_topic(old.topic.incarnation).storage_bytes < limit_bytes
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("quota", ["storageBytes", "backlogBytes"])
 @pytest.mark.parametrize("step", ["selection", "lock"])
 def test_concurrent_evictions_make_space_once(

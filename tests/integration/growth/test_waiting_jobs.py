@@ -121,6 +121,7 @@ def delete_finished(delete: Callable[..., object], topic: TopicRecord) -> None:
     assert size_bytes(topic) <= before
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("state", "set_statistics"), [("delayed", analyze), ("retrying", look_empty)])
 def test_waiting_jobs_cost_nothing(state: JobState, set_statistics: Callable[[], None]) -> None:
     pair = [make_queue(size, state) for size in SIZES]
@@ -313,6 +314,7 @@ def test_sweep_without_time_gives_each_topic_one_round(monkeypatch: pytest.Monke
     assert pair[0].incarnation in retention.sweep_due_topics(seconds=0)
 
 
+@pytest.mark.nightly
 def test_quota_drops_waiting_jobs_while_others_keep_finishing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eviction, "BATCHES_PER_ROUND", 10)
     topic = make_queue(300)

@@ -32,7 +32,7 @@ def explain(statement: str) -> str:
         return "\n".join(line for (line,) in cursor.fetchall())
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("criteria", "index", "count"),
     [

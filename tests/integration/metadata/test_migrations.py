@@ -37,7 +37,7 @@ def test_migrations_match_models() -> None:
     assert "No changes" in output.getvalue()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_database_with_records_of_deleted_migrations_is_upgraded() -> None:
     triggers, catalog = fetch_value(TRIGGERS), read_catalog()
     call_command("migrate", "scalable", "0074", verbosity=0)

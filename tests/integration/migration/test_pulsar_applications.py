@@ -68,6 +68,7 @@ def test_messages_keep_all_their_fields(source: Source, client: Any, tmp_path: P
     assert read(client, TOPIC) == before
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("live_node")
 def test_schemas_keep_their_numbers_and_strategy(source: Source) -> None:
     def define(field: str) -> str:
@@ -117,6 +118,7 @@ def test_seek_by_time_finds_the_same_messages(source: Source, client: Any, live_
     assert numbers(receive(client.subscribe(TOPIC, "rest"), 5)) == [5, 6, 7, 8, 9]
 
 
+@pytest.mark.nightly
 def test_only_unfinished_jobs_that_are_due_are_delivered(source: Source, client: Any) -> None:
     kinds, delayed, jobs = ("Shared", "KeyShared"), 1_100, 2_200
     with source.producer() as producer:

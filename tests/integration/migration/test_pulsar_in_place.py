@@ -158,7 +158,7 @@ def test_command_asks_and_then_follows_the_migration(command: Command, classic: 
 # Crashes
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("step", STEPS)
 def test_next_worker_finishes_after_a_crash(classic: ClassicTopic, step: str) -> None:
     classic.set_own_ttl()
@@ -198,6 +198,7 @@ def test_migration_goes_on_if_pulsar_has_migrated_despite_an_error(
     assert classic.migration["state"] == "COMPLETED"
 
 
+@pytest.mark.nightly
 def test_unanswered_request_is_repeated_and_cannot_be_cancelled(rest: Rest, classic: ClassicTopic) -> None:
     def time_out(_call: Call) -> httpx.Response:
         raise PulsarUnavailable(problem="timed out")
@@ -290,6 +291,7 @@ def test_failed_check_ends_the_migration_once_no_request_can_be_open(
     )
 
 
+@pytest.mark.nightly
 def test_policy_that_was_set_meanwhile_stays_and_is_reported(classic: ClassicTopic) -> None:
     classic.set_own_ttl()
     classic.start()
@@ -303,6 +305,7 @@ def test_policy_that_was_set_meanwhile_stays_and_is_reported(classic: ClassicTop
     assert classic.migration["inPlace"]["findings"] == ["The topic lacks its former TTL, which was 3600."]
 
 
+@pytest.mark.nightly
 def test_deleted_topic_ends_the_migration(classic: ClassicTopic) -> None:
     classic.start()
     crash_after("verify")
@@ -312,6 +315,7 @@ def test_deleted_topic_ends_the_migration(classic: ClassicTopic) -> None:
     assert (classic.migration["state"], classic.migration["error"]["code"]) == ("FAILED", "topic_deleted")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("step", ["prepare", "migrate"])
 def test_new_topic_with_the_same_name_does_not_get_the_policies(classic: ClassicTopic, step: str) -> None:
     classic.set_own_ttl()
@@ -327,6 +331,7 @@ def test_new_topic_with_the_same_name_does_not_get_the_policies(classic: Classic
     assert not classic.admin.request("GET", f"topic/{classic.path}/messageTTL").content
 
 
+@pytest.mark.nightly
 def test_later_migration_of_the_same_name_does_not_get_the_policies(classic: ClassicTopic) -> None:
     classic.set_own_ttl()
     classic.start()
@@ -388,6 +393,7 @@ def test_misspelled_name_leads_to_the_list(rest: Rest, classic: ClassicTopic) ->
 # Changes after the confirmation
 
 
+@pytest.mark.nightly
 def test_checks_run_again_after_the_segments_are_prepared(classic: ClassicTopic) -> None:
     classic.start()
     with network(
@@ -402,6 +408,7 @@ def test_checks_run_again_after_the_segments_are_prepared(classic: ClassicTopic)
     assert not classic.is_scalable
 
 
+@pytest.mark.nightly
 def test_new_subscription_stops_the_migration_which_can_start_again(classic: ClassicTopic) -> None:
     classic.start()
     crash_after("prepare")
@@ -460,6 +467,7 @@ def test_subscription_that_was_deleted_at_the_last_moment_is_reported(
     assert classic.backlogs() == {}
 
 
+@pytest.mark.nightly
 def test_partition_that_pulsar_has_left_open_is_terminated(classic: ClassicTopic) -> None:
     posted = []
 

@@ -58,6 +58,7 @@ def test_new_subscription_has_a_cursor_everywhere(
     assert topic.backlogs()["audit"] == {**dict.fromkeys(topic.segment_ids(), 0), 0: old_backlog, newest: 3}
 
 
+@pytest.mark.nightly
 def test_repeat_finishes_an_interrupted_creation(rest: Rest, topic: ClassicTopic) -> None:
     def lose_old_partitions(method: str, path: str, call: Call) -> httpx.Response:
         if method == "PUT" and path.startswith("persistent/"):
@@ -106,6 +107,7 @@ def read_both(topic: ClassicTopic, policy: str) -> list[Any]:
     return [topic.admin.get(f"{kind}/{topic.path}/{policy}") for kind in ("topic", "persistent")]
 
 
+@pytest.mark.nightly
 def test_new_ttl_and_retention_reach_the_old_partitions(topic: ClassicTopic) -> None:
     topic.set_own_ttl()
     topic.migrate()
@@ -168,6 +170,7 @@ def survey(rest: Rest) -> tuple[dict[str, int | None], dict[str, Any]]:
     return {row["name"]: row["partitionCount"] for row in rows}, find_problems(rest)
 
 
+@pytest.mark.nightly
 def test_added_partition_is_listed_and_is_critical_once_it_takes_messages(
     rest: Rest, classic: ClassicTopic
 ) -> None:
@@ -215,6 +218,7 @@ def test_classic_topic_that_is_created_again_is_reported_even_after_a_new_attach
     assert rest.error("POST", f"{topic.mirror}/migrate?preview=true") == (409, "topic_exists")
 
 
+@pytest.mark.nightly
 def test_topics_admin_cannot_find_out_whether_a_classic_topic_exists(
     rest: Rest, classic: ClassicTopic
 ) -> None:

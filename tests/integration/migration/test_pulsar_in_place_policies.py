@@ -57,6 +57,7 @@ EXEMPTIONS: list[tuple[str, str, Any, Any]] = [
 """The resources of a topic and of a namespace, the topic's value, and a stricter one."""
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("own", "inherited", "value", "stricter"), EXEMPTIONS, ids=[row[0] for row in EXEMPTIONS]
 )
@@ -71,6 +72,7 @@ def test_stricter_namespace_is_refused_until_it_has_the_topics_value(
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("resource", "stricter", "same"),
     [
@@ -111,6 +113,7 @@ def test_fewer_copies_in_the_namespace_are_refused(classic: ClassicTopic) -> Non
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_inherited_entry_filter_is_refused(classic: ClassicTopic) -> None:
     def with_own_filter(method: str, path: str, call: Callable[[], httpx.Response]) -> httpx.Response:
         if path.endswith("/entryFilters"):
@@ -123,6 +126,7 @@ def test_inherited_entry_filter_is_refused(classic: ClassicTopic) -> None:
             assert_refused(classic, *kinds)
 
 
+@pytest.mark.nightly
 def test_inherited_compaction_is_refused_until_the_namespace_has_none(classic: ClassicTopic) -> None:
     threshold = f"namespaces/{classic.namespace}/compactionThreshold"
     classic.classic("POST", "/compactionThreshold", 0)
@@ -136,6 +140,7 @@ def test_inherited_compaction_is_refused_until_the_namespace_has_none(classic: C
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_every_message_is_stored_after_the_remedy_for_inherited_deduplication(classic: ClassicTopic) -> None:
     classic.classic("POST", "/deduplicationEnabled", False)
     with network(with_broker_settings(brokerDeduplicationEnabled="true")):

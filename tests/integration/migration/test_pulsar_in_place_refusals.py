@@ -100,6 +100,7 @@ def test_topic_of_a_deselected_namespace_is_not_read(rest: Rest, classic: Classi
 # This server and the cluster
 
 
+@pytest.mark.nightly
 def test_cluster_must_allow_migrations(rest: Rest, classic: ClassicTopic) -> None:
     rest.call("POST", CLUSTER, {"allows": ["subscriptions", "topics", "policies"]})
     assert classic.list_refusals() == ["allowance"]
@@ -109,6 +110,7 @@ def test_cluster_must_allow_migrations(rest: Rest, classic: ClassicTopic) -> Non
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_brokers_must_allow_layout_changes(classic: ClassicTopic) -> None:
     AttachedCluster.objects.update(version_obstacle="unconfirmed_upgrade")
     assert_refused(classic, "versions")
@@ -134,6 +136,7 @@ def test_token_must_be_a_superusers(classic: ClassicTopic) -> None:
 # Names
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("name", "kind"),
     [
@@ -159,6 +162,7 @@ def test_subscription_with_an_unsafe_name_is_refused(classic: ClassicTopic) -> N
         assert_refused(classic, "subscriptions")
 
 
+@pytest.mark.nightly
 def test_scalable_namesake_is_refused_until_it_is_deleted(classic: ClassicTopic) -> None:
     classic.publish_classic(5)
     classic.call("PUT")
@@ -169,6 +173,7 @@ def test_scalable_namesake_is_refused_until_it_is_deleted(classic: ClassicTopic)
     assert classic.consume(0, 5) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.nightly
 def test_topic_that_this_server_copies_is_refused(rest: Rest, classic: ClassicTopic) -> None:
     with override_settings(**classic.cluster.environment):
         copy = rest.call("POST", f"{ROOT}/public/default/orders/migrate", {"source": classic.path})
@@ -181,6 +186,7 @@ def test_topic_that_this_server_copies_is_refused(rest: Rest, classic: ClassicTo
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_topic_that_another_server_copies_is_refused(classic: ClassicTopic) -> None:
     classic.classic("PUT", "/subscription/scalable-migration-0123456789ab")
     assert_refused(classic, "copy")
@@ -196,6 +202,7 @@ def test_classic_client_is_named(classic: ClassicTopic) -> None:
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_missing_partition_is_refused_until_it_is_created(classic: ClassicTopic) -> None:
     classic.classic("DELETE", "/subscription/billing")
     classic.classic("DELETE", "-partition-1")
@@ -221,6 +228,7 @@ def test_subscription_in_only_one_partition_is_refused_until_it_is_completed(cla
 # Inherited policies
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("is_global", ["false", "true"])
 def test_namespace_must_retain_as_much_as_the_topic(classic: ClassicTopic, is_global: str) -> None:
     classic.classic("POST", f"/retention?isGlobal={is_global}", ONE_HOUR)
@@ -246,6 +254,7 @@ def test_namespace_must_not_expire_messages_sooner(classic: ClassicTopic) -> Non
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("quota_type", ["destination_storage", "message_age"])
 def test_namespaces_quota_must_not_evict_in_place_of_the_topics(
     classic: ClassicTopic, quota_type: str
@@ -264,6 +273,7 @@ def test_namespaces_quota_must_not_evict_in_place_of_the_topics(
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_brokers_defaults_count_as_the_namespaces(classic: ClassicTopic) -> None:
     classic.classic("POST", "/messageTTL?messageTTL=3600")
     classic.classic("POST", "/backlogQuota", REJECTING)
@@ -278,6 +288,7 @@ def test_brokers_defaults_count_as_the_namespaces(classic: ClassicTopic) -> None
         assert_refused(classic, "ttl", "quota", "expiry")
 
 
+@pytest.mark.nightly
 def test_namespace_must_not_expire_subscriptions(classic: ClassicTopic) -> None:
     classic.set_namespace_policy("subscriptionExpirationTime", 5)
     assert_refused(classic, "expiry")
@@ -294,6 +305,7 @@ def test_open_transaction_is_refused(classic: ClassicTopic) -> None:
         assert_refused(classic, "transactions")
 
 
+@pytest.mark.nightly
 def test_topic_with_transactions_needs_stopped_producers(classic: ClassicTopic) -> None:
     producers = [{"producerName": "checkout", "metadata": {"__pulsar.v5.managed": "true"}}]
     with network(with_partition_stats(classic, committedTxnCount=1, publishers=producers)):
@@ -304,6 +316,7 @@ def test_topic_with_transactions_needs_stopped_producers(classic: ClassicTopic) 
         assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_replication_is_refused(classic: ClassicTopic) -> None:
     with network(with_partition_stats(classic, replication={"west": {}})):
         assert_refused(classic, "replication")
@@ -316,6 +329,7 @@ def test_replication_is_refused(classic: ClassicTopic) -> None:
         assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_compaction_by_policy_is_refused(classic: ClassicTopic) -> None:
     classic.classic("POST", "/compactionThreshold", 1_000_000)
     assert_refused(classic, "compaction")
@@ -327,6 +341,7 @@ def test_topic_that_was_compacted_by_hand_is_refused(classic: ClassicTopic) -> N
     wait_until(lambda: "compaction" in classic.list_refusals(), "the refusal")
 
 
+@pytest.mark.nightly
 def test_deduplication_is_refused_until_it_is_turned_off(classic: ClassicTopic) -> None:
     classic.classic("POST", "/deduplicationEnabled", True)
     assert_refused(classic, "deduplication")
@@ -335,6 +350,7 @@ def test_deduplication_is_refused_until_it_is_turned_off(classic: ClassicTopic) 
     assert_allowed(classic)
 
 
+@pytest.mark.nightly
 def test_own_offload_policy_is_refused(classic: ClassicTopic) -> None:
     policy = {"managedLedgerOffloadDriver": "filesystem", "fileSystemURI": "file:///nowhere"}
     with network(

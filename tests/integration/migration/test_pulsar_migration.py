@@ -121,6 +121,7 @@ def test_copy_follows_the_source_until_an_explicit_cut_over(rest: Rest, source: 
     assert not any(partition.migration_subscriptions for partition in source.partitions())
 
 
+@pytest.mark.nightly
 def test_dry_run_names_retry_and_dead_letter_topics(rest: Rest, source: Source) -> None:
     source.send(range(1))
     source.request("PUT", "/subscription/billing", {"ledgerId": 2**63 - 1, "entryId": 2**63 - 1})
@@ -138,6 +139,7 @@ def test_dry_run_names_retry_and_dead_letter_topics(rest: Rest, source: Source) 
     finish(rest, source, accept=["unsupported"])
 
 
+@pytest.mark.nightly
 def test_cut_over_waits_until_each_warning_is_resolved_or_accepted(rest: Rest, source: Source) -> None:
     def refusal(**options: Any) -> str:
         response = rest.call("POST", CUT_OVER, {"terminateSource": source.name, **options}).json()
@@ -170,6 +172,7 @@ def test_cut_over_waits_until_each_warning_is_resolved_or_accepted(rest: Rest, s
     finish(rest, source, accept=[*accept, "repeats"])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("codec", ["NONE", "ZSTD"])
 def test_oversized_chunked_message_blocks_until_resumed(rest: Rest, source: Source, codec: str) -> None:
     value, compression = (
@@ -302,6 +305,7 @@ def test_cut_over_survives_a_crash_an_outage_and_a_late_message(rest: Rest, sour
     assert sorted(stored_numbers()) == list(range(11))
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "damage",
     ["DELETE FROM segment_batch", "UPDATE segment_batch SET payload = set_byte(payload, 0, 0)"],

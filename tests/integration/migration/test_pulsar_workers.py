@@ -52,6 +52,7 @@ def kill_before_commit(start_worker: Callable[[], ManagedProcess], index: int, p
     expire_leases()
 
 
+@pytest.mark.nightly
 def test_migration_killed_twice_delivers_each_message_once_in_key_order(
     source: Source,
     pulsar_cluster: PulsarCluster,
@@ -119,6 +120,7 @@ def test_migration_killed_twice_delivers_each_message_once_in_key_order(
     assert received == {f"key-{key}": list(range(key, total, 100)) for key in range(100)}
 
 
+@pytest.mark.nightly
 def test_pulsar_admin_starts_the_copy_but_never_cuts_over(
     source: Source, pulsar_cluster: PulsarCluster, processes: ProcessFactory, tmp_path: Path
 ) -> None:

@@ -104,7 +104,7 @@ async def test_polling_detects_deleted_grant(live_node: LiveNode) -> None:
         await ends_with(peer, 4403, "forbidden")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_expiry_revocation_and_admin_removal_close_sockets(
     live_node: LiveNode,
 ) -> None:

@@ -83,6 +83,7 @@ async def test_close_fails_the_running_call(database: LoopConnection, proxy: Tcp
         await call
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("database", ["direct"], indirect=True)
 async def test_long_statement_is_awaited_and_silent_one_given_up(
     database: LoopConnection, proxy: TcpProxy, settings: Any

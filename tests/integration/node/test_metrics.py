@@ -95,6 +95,7 @@ def test_series_count_is_bounded() -> None:
     assert found["scalable_topics", ()] >= 4
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("cpu_seconds", "cached_seconds"), [(0.01, 10), (0.6, 30), (100, 60)])
 def test_expensive_metrics_are_cached_for_longer(
     cpu_seconds: float, cached_seconds: int, monkeypatch: pytest.MonkeyPatch

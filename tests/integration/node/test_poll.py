@@ -169,6 +169,7 @@ async def poll_once(poller: Poller, watch: Watch) -> frozenset[str]:
     return await watch.wait(0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("subject", CHANGES)
 async def test_one_poll_fires_exactly_the_changed_keys(
     transactional_db: None, redis_url: str, settings: Settings, subject: str
@@ -212,7 +213,7 @@ async def when_idle(change: Callable[..., object], *arguments: object) -> None:
     await run_sync(change, *arguments)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_sessions_follow_changes_without_notifications(node: LiveNode) -> None:
     orders = await run_sync(Orders)
     await run_sync(orders.claim)

@@ -57,7 +57,7 @@ async def test_malformed_json_is_ignored(subscribed: None, redis_url: str, stran
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:1"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_other_process_notifies_on_both_paths(subscribed: None, sandbox: Sandbox) -> None:
     program = (
         "import django; django.setup()\n"

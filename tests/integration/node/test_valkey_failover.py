@@ -133,7 +133,7 @@ def test_celery_keeps_reconnecting_promptly_in_a_long_outage(monkeypatch: pytest
     assert max(pauses) < 10
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.expected_errors("read only replica", "UNBLOCKED", "Frequent restarts")
 def test_worker_and_beat_move_to_the_new_primary(processes: ProcessFactory, valkey: ValkeyPair) -> None:
     running = [processes.worker(REDIS_URL=valkey.url), processes.beat(REDIS_URL=valkey.url)]

@@ -165,6 +165,7 @@ def test_only_committed_messages_are_published() -> None:
     assert outbox.status() == []
 
 
+@pytest.mark.nightly
 def test_message_keeps_its_options_and_its_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     provider = TracerProvider()
     monkeypatch.setattr("opentelemetry.trace.get_tracer_provider", lambda: provider)
@@ -215,7 +216,7 @@ def test_message_that_commits_late_is_published() -> None:
     assert published() == ["second id", "first id"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_failing_topics_are_reported_and_stall_no_other(
     admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -299,7 +300,7 @@ def test_parked_message_is_not_overtaken_within_its_key() -> None:
     assert published() == ["other key", "parked", "same key"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_oversized_message_parks_only_its_key() -> None:
     write("before", OVERSIZED, "after")
     write("other key", key="bob")
@@ -322,7 +323,7 @@ def test_oversized_message_parks_only_its_key() -> None:
 
 
 @pytest.mark.core
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("expired", [(), ("transaction_header",)], ids=["at once", "much later"])
 @pytest.mark.parametrize("after_commit", [False, True], ids=["before commit", "after commit"])
 def test_batch_of_a_killed_relay_is_published_once(
@@ -379,6 +380,7 @@ def test_expiry_of_an_idle_label_is_harmless(admin: Admin) -> None:
     assert published() == ["1", "2"]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["expiry", "another role"])
 def test_batch_with_an_unknown_outcome_is_parked(
@@ -428,6 +430,7 @@ def test_restored_application_database_loses_no_new_message() -> None:
     assert published() == ["1", "2", "3"]
 
 
+@pytest.mark.nightly
 def test_running_relay_recovers_when_a_topic_is_created_again(admin: Admin) -> None:
     with running_relay():
         write("1")
@@ -529,6 +532,7 @@ def test_bare_names_use_the_configured_namespace(admin: Admin, monkeypatch: pyte
     assert (published("public/shop/orders"), published("public/default/orders")) == (["1"], [])
 
 
+@pytest.mark.nightly
 def test_message_with_an_incompatible_schema_is_parked(admin: Admin) -> None:
     with transaction.atomic():
         outbox.publish("orders", "a", BILL, serializer=Serializer.avro(BILLS[0]))
@@ -540,6 +544,7 @@ def test_message_with_an_incompatible_schema_is_parked(admin: Admin) -> None:
     assert {each["key"]: each["schemaVersion"] for each in stored} == {"a": 0, "c": 1}
 
 
+@pytest.mark.nightly
 def test_bytes_that_need_a_schema_version_are_parked(admin: Admin) -> None:
     for definition in BILLS[:2]:
         admin.register_schema("orders", "AVRO", definition)
@@ -601,6 +606,7 @@ def test_time_limit_ends_drain_and_is_no_failure(target: type, method: str) -> N
     assert published() == ["0", "1"]
 
 
+@pytest.mark.nightly
 def test_messages_wait_in_the_outbox_while_writes_are_paused(admin: Admin) -> None:
     write("0", "1")
     admin.pause_writes("orders", reason="Repair")
@@ -626,6 +632,7 @@ def test_silent_server_pauses_the_topic_and_is_no_interrupt(monkeypatch: pytest.
     assert published() == ["0", "1"]
 
 
+@pytest.mark.nightly
 def test_relay_leaves_a_former_primary_that_shows_no_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """The relay's first session is read-only, and a temporary table hides the messages from it."""
     is_demoted = threading.Event()

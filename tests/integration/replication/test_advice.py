@@ -204,6 +204,7 @@ def test_stuck_message_is_tolerated_or_skipped(operator: Operator) -> None:
     assert operator.diagnose("lag") == []
 
 
+@pytest.mark.nightly
 def test_skip_of_a_failing_message_reaches_the_peers_copy(operator: Operator) -> None:
     group = start_consumer(operator, replicated=True)
     block_keys(group, ["east-3"])

@@ -123,6 +123,7 @@ def test_rate_limit_slows_consumers_and_loses_nothing(processes: ProcessFactory,
     assert received == {kind: [*VALUES, LAST] for kind in KINDS}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "local",
     [

@@ -47,7 +47,7 @@ def read(node: LiveNode, exported: str | None, count: int) -> tuple[list[Message
             return received, admin.export_checkpoint(TOPIC, consumer.checkpoint())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_kind_of_consumer_continues_on_the_other_side(east: Site, west: Site, link: Link) -> None:
     west.create_topic(2)
     links, exported = [link, west.replicate_to(east)], None
@@ -83,7 +83,7 @@ def test_only_a_stuck_key_is_delivered_again_after_a_failover(east: Site, west: 
     assert by_key(consume(west.processes.node(), "shared", len(expected))) == by_key(expected)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_rest_of_a_batch_goes_only_to_its_own_key_range(east: Site, west: Site, link: Link) -> None:
     """Without the acknowledged message of bob, a batch has one of alice, who is in the other range."""
     with east, Admin(east.url, token("admin")) as admin:

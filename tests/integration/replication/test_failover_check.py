@@ -219,6 +219,7 @@ def test_gap_arrives_before_the_completeness_passes_it(
     assert list_risks(standby) == ["gap"]
 
 
+@pytest.mark.nightly
 @pytest.mark.core
 @pytest.mark.parametrize("announced_version", ["", "0.8.0"])
 def test_link_keeps_its_backlog_until_an_old_peer_is_upgraded(
@@ -302,6 +303,7 @@ def test_existing_topic_keeps_its_settings_and_reports_the_difference(
     assert (list_risks(standby), standby.get_schema_strategy(TOPIC)) == (["setting"], "FULL")
 
 
+@pytest.mark.nightly
 def test_late_first_shipment_cannot_expire_local_messages(
     east: Site, west: Site, link: Link, primary: Admin, standby: Admin
 ) -> None:
@@ -343,6 +345,7 @@ def test_missing_and_conflicting_subscriptions_are_risks(link: Link, primary: Ad
     assert list_risks(standby) == ["checkpoint_group"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["STREAM", "QUEUE"])
 def test_seek_to_the_replay_time_delivers_the_inputs_whose_results_may_be_missing(
     east: Site, west: Site, link: Link, primary: Admin, standby: Admin, follow: Follow, kind: Any
@@ -440,6 +443,7 @@ def test_trying_an_unreplicated_subscription_does_not_make_it_ready(
     assert list_risks(standby) == []
 
 
+@pytest.mark.nightly
 def test_copy_needs_the_grants_roles_and_pause_of_its_original(
     west: Site, link: Link, primary: Admin, standby: Admin, follow: Follow
 ) -> None:
@@ -496,6 +500,7 @@ def test_what_version_0_5_leaves_out_is_unknown_until_the_upgrade(
 # Dead letters and quotas
 
 
+@pytest.mark.nightly
 def test_dead_letters_are_a_risk_until_they_arrive_and_workers_can_add_more(
     east: Site, west: Site, primary: Admin, standby: Admin, follow: Follow
 ) -> None:
@@ -581,6 +586,7 @@ def test_paused_writes_are_a_risk(east: Site, link: Link, standby: Admin) -> Non
 # Rebuilt regions
 
 
+@pytest.mark.nightly
 def test_rebuilt_region_has_a_gap_for_what_began_on_the_lost_one(
     sites: Sites, east: Site, west: Site, link: Link, standby: Admin
 ) -> None:
@@ -635,6 +641,7 @@ def test_paused_link_is_a_problem_before_it_drops_messages(
     assert (list_problems(east), link.gaps, west.messages()) == ([], {}, by_key(sent))
 
 
+@pytest.mark.nightly
 def test_command_fails_unless_all_confirmed_messages_arrive(
     east: Site, west: Site, link: Link, offline_command: Command
 ) -> None:

@@ -155,6 +155,7 @@ def test_peer_without_summaries_exchanges_every_second_until_it_is_upgraded(
     assert simulation.run(3)["progress"] == 0
 
 
+@pytest.mark.nightly
 def test_only_the_role_of_a_source_gets_summaries_and_renews_reports(
     east: Site, west: Site, link: Link
 ) -> None:

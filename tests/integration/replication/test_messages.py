@@ -57,6 +57,7 @@ def test_missing_topic_is_created_like_the_source(east: Site, west: Site) -> Non
     assert west.messages() == by_key(sent)
 
 
+@pytest.mark.nightly
 def test_message_without_a_schema_gets_none_of_the_peers_versions(east: Site, west: Site, link: Link) -> None:
     east.produce(1)
     link.drain()
@@ -74,6 +75,7 @@ def test_message_without_a_schema_gets_none_of_the_peers_versions(east: Site, we
     assert copy.header.attributes.schema_version == UNKNOWN_VERSION
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("own_type", "latest"), [(SchemaType.JSON, 1), (SchemaType.AVRO, 0)])
 def test_schema_gets_the_peers_version(
     east: Site, west: Site, link: Link, own_type: SchemaType, latest: int
@@ -216,6 +218,7 @@ def test_only_committed_messages_are_replicated(east: Site, west: Site, link: Li
     assert west.messages() == east.messages()
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("meanwhile", ["takeover", "split"])
 def test_request_that_stalls_in_the_peer_stores_nothing_twice(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch, meanwhile: str
@@ -240,6 +243,7 @@ def test_request_that_stalls_in_the_peer_stores_nothing_twice(
             stale.step()
 
 
+@pytest.mark.nightly
 def test_finished_streams_are_retired_and_accept_nothing(east: Site, west: Site, link: Link) -> None:
     sent = []
     for root in (0, 3, 6):
@@ -331,6 +335,7 @@ def test_producer_cannot_forge_or_block_an_origin_stream(east: Site, west: Site,
     assert [batch.origin for batch in west.batches()] == [origin, None, origin]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("limit", ["SCALABLE_MAX_MESSAGE_BYTES", "SCALABLE_MAX_FRAME_BYTES"])
 def test_rejected_message_stops_only_its_stream_until_an_operator_acts(
     east: Site, west: Site, limit: str
@@ -360,6 +365,7 @@ def test_rejected_message_stops_only_its_stream_until_an_operator_acts(
     assert link.row.state == "replicating"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("for_all_readers", [False, True])
 def test_corrupt_batch_can_be_skipped(east: Site, west: Site, link: Link, for_all_readers: bool) -> None:
     before, _, after = east.produce(3), east.produce(4), east.produce(5)
@@ -382,6 +388,7 @@ def test_corrupt_batch_can_be_skipped(east: Site, west: Site, link: Link, for_al
     assert link.row.state == "replicating"
 
 
+@pytest.mark.nightly
 def test_url_that_leads_to_another_installation_stops_the_link(
     sites: Sites, east: Site, west: Site, link: Link
 ) -> None:
@@ -396,6 +403,7 @@ def test_url_that_leads_to_another_installation_stops_the_link(
     assert (link.row.state, west.messages()) == ("replicating", by_key(sent))
 
 
+@pytest.mark.nightly
 def test_link_waits_for_the_peers_exclusive_producer(east: Site, west: Site, link: Link) -> None:
     sent = east.produce(1)
     link.drain()
@@ -416,6 +424,7 @@ def test_link_waits_for_the_peers_exclusive_producer(east: Site, west: Site, lin
     assert west.messages() == by_key(sent + later)
 
 
+@pytest.mark.nightly
 def test_encrypted_batch_waits_until_the_peer_has_one_segment(east: Site, west: Site) -> None:
     east.create_topic(1)
     west.create_topic(2)

@@ -71,6 +71,7 @@ def test_unusable_peers_are_rejected_and_credentials_never_leak(
     assert token not in everything
 
 
+@pytest.mark.nightly
 def test_secret_key_rotation(east: Site, west: Site, link: Link, settings: Any) -> None:
     sent, old_key = east.produce(3), settings.SECRET_KEY
     settings.SECRET_KEY = "another key"

@@ -37,6 +37,7 @@ def trim(site: Site, before_offset: int) -> None:
         get_storage().trim(SegmentKey(site.topic.incarnation, 0), before_offset=before_offset, max_batches=10)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("is_retained", [True, False])
 def test_idle_link_refills_a_restored_peer(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch, is_retained: bool
@@ -56,6 +57,7 @@ def test_idle_link_refills_a_restored_peer(
     assert link.gaps == ({} if is_retained else {"peer_restored": 7})
 
 
+@pytest.mark.nightly
 def test_deleted_peer_topic_stops_the_link_until_it_is_recreated(east: Site, west: Site, link: Link) -> None:
     east.produce(5)
     east.split(0)
@@ -96,6 +98,7 @@ def test_rejected_token_stops_the_link_with_the_remedy(
     assert "Bearer" not in link.row.reason
 
 
+@pytest.mark.nightly
 def test_full_peer_stops_the_link_with_the_remedy(east: Site, west: Site, link: Link) -> None:
     west.create_topic()
     sent = west.produce(5)
@@ -130,6 +133,7 @@ def test_recreated_source_topic_starts_new_streams_and_reports_a_gap(
     assert (west.messages(), link.gaps) == (by_key(sent), {})
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("count", [10, 0])
 def test_link_that_is_added_again_continues_and_reports_what_expired(
     east: Site, west: Site, link: Link, count: int
@@ -145,6 +149,7 @@ def test_link_that_is_added_again_continues_and_reports_what_expired(
     assert (west.messages(), link.gaps) == (by_key(sent), {"dropped": 3})
 
 
+@pytest.mark.nightly
 def test_link_that_is_added_again_reports_the_segments_that_were_pruned_meanwhile(
     east: Site, west: Site
 ) -> None:
@@ -169,6 +174,7 @@ def test_link_that_is_added_again_reports_the_segments_that_were_pruned_meanwhil
     assert link.gaps == {}
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("lost", ["messages", "split", "topic"])
 def test_restored_source_takes_a_new_id_and_sends_reused_offsets(east: Site, west: Site, lost: str) -> None:
     link, sent = east.replicate_to(west), []

@@ -64,7 +64,7 @@ def waiting(admin: Admin, subscription: str) -> list[Any]:
     return sorted(message["key"] or "" for message in admin.peek(TOPIC, subscription, count=100))
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_replicated_first", [True, False])
 def test_redrive_ends_the_problem_on_both_sides_and_repeats_nothing(
     east: Site, west: Site, admins: tuple[Admin, Admin], is_replicated_first: bool
@@ -92,6 +92,7 @@ def test_redrive_ends_the_problem_on_both_sides_and_repeats_nothing(
         assert not Subscription.objects.get(topic__name=LETTERS).holds_pruning
 
 
+@pytest.mark.nightly
 def test_peer_keeps_dead_letters_in_a_topic_of_any_name(east, west, link):
     origins = {"a": {}, "b": {"original-topic": "jobs"}, "c": {}}
     with Admin(east.url, token("admin")) as admin:

@@ -112,6 +112,7 @@ def test_slow_stream_does_not_cause_repeats_of_the_others(east: Site, west: Site
     assert backlog(west) == 0
 
 
+@pytest.mark.nightly
 def test_copied_position_includes_what_the_peer_has_acknowledged(east: Site, west: Site, link: Link) -> None:
     west.create_topic()
     subscribe(east)
@@ -173,6 +174,7 @@ def test_keyless_and_aborted_messages_do_not_stall_failback(east: Site, west: Si
     assert backlog(east) == 0
 
 
+@pytest.mark.nightly
 def test_evicted_messages_count_only_if_their_key_range_had_acknowledged_them(
     east: Site, west: Site, link: Link
 ) -> None:
@@ -272,8 +274,7 @@ def test_slow_range_keeps_the_progress_small(east: Site, west: Site, link: Link)
     assert max(sizes) < 20
 
 
-@pytest.mark.sweep(rest="nightly")
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("at_source", "max_hashes"), [(True, 1_024), (False, 1_024), (True, 2)])
 def test_blocked_keys_repeat_no_other_key(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch, at_source: bool, max_hashes: int
@@ -334,6 +335,7 @@ def test_gaps_of_a_stuck_key_repeat_no_other_key_unless_that_is_reported(
     assert bool(delivered) == status["truncated"] == (gaps > max_ranges)
 
 
+@pytest.mark.nightly
 def test_seek_between_the_key_ranges_replays_those_that_were_ahead(east: Site, link: Link) -> None:
     subscribe(east)
     sent = east.produce(40)
@@ -344,6 +346,7 @@ def test_seek_between_the_key_ranges_replays_those_that_were_ahead(east: Site, l
     assert deliver(east) == Counter(sent[10:])
 
 
+@pytest.mark.nightly
 def test_seek_after_a_failover_replays_what_only_the_peer_had_passed(
     east: Site, west: Site, link: Link
 ) -> None:
@@ -357,6 +360,7 @@ def test_seek_after_a_failover_replays_what_only_the_peer_had_passed(
     assert deliver(west) == Counter(sent[10:])
 
 
+@pytest.mark.nightly
 def test_following_does_not_drain_a_key_range_that_has_an_owner(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     east.produce(20)
@@ -407,6 +411,7 @@ def test_peer_cannot_acknowledge_future_messages(east: Site, west: Site, link: L
     assert unacknowledged(east) == by_key(later)
 
 
+@pytest.mark.nightly
 def test_backward_seek_stays_local(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -435,6 +440,7 @@ def test_backward_seek_stays_local(
     assert (backlog(east), unacknowledged(west)) == (0, by_key(sent))
 
 
+@pytest.mark.nightly
 def test_peer_progress_waits_for_a_local_transaction_and_leaves_consumers_their_segments(
     east: Site, west: Site, link: Link
 ) -> None:
@@ -514,6 +520,7 @@ def test_peer_reports_a_conflict_until_its_subscription_is_replicated(
     assert "s" not in [each["name"] for each in admin(east).list_subscriptions(TOPIC)]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_assigned_later", [False, True])
 def test_copy_belongs_to_the_same_roles(east: Site, west: Site, link: Link, is_assigned_later: bool) -> None:
     west.create_topic()
@@ -524,6 +531,7 @@ def test_copy_belongs_to_the_same_roles(east: Site, west: Site, link: Link, is_a
     assert record(west).roles == ("billing",)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("roles", [["billing"], []])
 def test_subscription_of_other_roles_on_the_peer_acknowledges_nothing(
     east: Site, west: Site, link: Link, roles: list[str]
@@ -567,6 +575,7 @@ def test_reports_and_stored_progress_are_bounded(
     assert admin(west).get_subscription_replication(TOPIC, "s")["originStreams"] == 3
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("replicated_before_restore", [True, False])
 def test_old_progress_does_not_cover_reused_offsets(
     east: Site, west: Site, link: Link, replicated_before_restore: bool
@@ -639,6 +648,7 @@ def test_source_does_not_acknowledge_the_messages_that_it_dropped(east: Site, we
     assert unacknowledged(west) == by_key(evicted + corrupt)
 
 
+@pytest.mark.nightly
 def test_unfinished_job_is_the_only_one_left_on_either_side(east: Site, west: Site, link: Link) -> None:
     def finish(site: Site, segment_id: int, *ranges: tuple[int, int]) -> None:
         with site:
@@ -663,6 +673,7 @@ def test_unfinished_job_is_the_only_one_left_on_either_side(east: Site, west: Si
     assert (backlog(east), backlog(west), unacknowledged(west)) == (1, 1, [late])
 
 
+@pytest.mark.nightly
 def test_recreated_or_late_subscription_shares_no_progress(east: Site, west: Site, link: Link) -> None:
     def assert_conflict(text: str) -> None:
         run(link, steps=2)
@@ -691,6 +702,7 @@ def test_recreated_or_late_subscription_shares_no_progress(east: Site, west: Sit
     assert unacknowledged(east) == by_key(sent)
 
 
+@pytest.mark.nightly
 def test_copy_starts_where_its_original_is(east: Site, west: Site, link: Link) -> None:
     east.produce(20)
     run(link, steps=1)
@@ -703,6 +715,7 @@ def test_copy_starts_where_its_original_is(east: Site, west: Site, link: Link) -
     assert (backlog(west), unacknowledged(west)) == (5, by_key(later))
 
 
+@pytest.mark.nightly
 def test_job_that_predates_the_link_is_a_gap_and_stays(east: Site, west: Site) -> None:
     key = SegmentKey(east.create_topic().incarnation, 0)
     subscribe(east, kind="QUEUE")
@@ -749,6 +762,7 @@ def test_another_role_cannot_acknowledge_messages(east: Site, west: Site, link: 
     assert (unacknowledged(west), backlog(east)) == (by_key(sent), 20)
 
 
+@pytest.mark.nightly
 def test_checkpoint_moves_there_and_back(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -764,6 +778,7 @@ def test_checkpoint_moves_there_and_back(
     assert admin(east).import_checkpoint(TOPIC, admin(west).export_checkpoint(TOPIC, moved)) == original
 
 
+@pytest.mark.nightly
 def test_export_beyond_its_budget_repeats_messages_and_skips_none(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -826,6 +841,7 @@ def test_pruning_preserves_progress_without_reading_the_backlog(east: Site, west
     assert unacknowledged(west) == unacknowledged(east)
 
 
+@pytest.mark.nightly
 def test_seek_replays_a_finished_segment(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     sent = east.produce(10)

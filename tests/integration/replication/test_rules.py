@@ -69,6 +69,7 @@ def test_namespace_rule_covers_a_later_topic_from_its_first_message(east: Site, 
         link.drain()
 
 
+@pytest.mark.nightly
 def test_topic_rule_overrides_and_outlives_the_namespace_rule(
     east: Site, west: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -119,6 +120,7 @@ def test_last_rule_stays_while_the_peer_lacks_messages(
     assert admin.get_replication()["links"] == []
 
 
+@pytest.mark.nightly
 def test_both_ways(east: Site, west: Site) -> None:
     here, there, token = connect(east), connect(west), mint_token(role="admin")
     east.create_topic(2, team="shop")
@@ -141,6 +143,7 @@ def test_both_ways(east: Site, west: Site) -> None:
     assert here.get_replication()["links"] == there.get_replication()["links"] == []
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("own_scope", [TOPIC.path, NAMESPACE.path])
 def test_both_ways_keeps_the_rule_of_the_peer(east: Site, west: Site, own_scope: str) -> None:
     here, there = connect(east), connect(west)
@@ -171,6 +174,7 @@ def test_both_ways_keeps_the_rule_of_the_peer(east: Site, west: Site, own_scope:
     assert here.get_replication()["rules"][0]["backlogQuotaBytes"] == 2**20
 
 
+@pytest.mark.nightly
 def test_removal_both_ways_spares_a_rule_that_the_peer_has_changed_since_the_preview(
     east: Site, west: Site
 ) -> None:
@@ -223,6 +227,7 @@ def test_reserved_subscription_is_protected(east: Site, west: Site, link: Link) 
     assert (admin.get_replication()["links"], west.messages()) == ([], sent)
 
 
+@pytest.mark.nightly
 def test_unreachable_peer_builds_a_bounded_backlog_and_reports_the_gap(
     east: Site, west: Site, link: Link
 ) -> None:
@@ -269,6 +274,7 @@ def test_full_backlogs_on_both_sides_drain_after_an_outage(east: Site, west: Sit
     assert east.messages() == west.messages() == by_key(sent)
 
 
+@pytest.mark.nightly
 def test_backlog_of_a_local_subscription_rejects_shipments(east: Site, west: Site, link: Link) -> None:
     link.drain()
     connect(west).create_subscription(TOPIC, "local")
@@ -280,6 +286,7 @@ def test_backlog_of_a_local_subscription_rejects_shipments(east: Site, west: Sit
     assert "backlog" in link.row.reason
 
 
+@pytest.mark.nightly
 def test_forced_pruning_and_the_topic_quota_report_gaps(east: Site, link: Link) -> None:
     east.produce(3)
     east.split(0)

@@ -299,6 +299,7 @@ def test_deleted_peer_is_no_longer_waited_for(east: Site, west: Site, link: Link
     assert (summary(west)["standby"], summary(west)["peers"]) == (False, [])
 
 
+@pytest.mark.nightly
 def test_commands_name_the_peers_before_they_skip(
     east: Site, west: Site, link: Link, offline_command: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,7 +7,7 @@ from scalable.services import write_pauses
 from tests.support.replication import PEER_ROLE, TOPIC, Link, Site, by_key
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("role", ["*", PEER_ROLE])
 def test_link_names_the_pause_and_catches_up_after_it(east: Site, west: Site, link: Link, role: str) -> None:
     sent = east.produce(3)

@@ -64,6 +64,7 @@ def count_messages(name: str) -> int:
     return int(steps.aggregate(total=Sum("messages_in"))["total"] or 0)
 
 
+@pytest.mark.nightly
 def test_figures_follow_without_a_request_for_any_topic(rest: Rest, pulsar: SimulatedPulsar) -> None:
     pulsar.topics["orders"].backlogs["billing"] = 0
     pulsar.topics["quiet"].msg_rate = 20
@@ -76,6 +77,7 @@ def test_figures_follow_without_a_request_for_any_topic(rest: Rest, pulsar: Simu
     assert [rest.json(CLUSTER)[field] for field in ("topicLimit", "staleTopics")] == [5_000, 0]
 
 
+@pytest.mark.nightly
 def test_new_topic_is_not_stale_until_it_has_missed_its_polls(rest: Rest, pulsar: SimulatedPulsar) -> None:
     pulsar.add("new")
     name = TopicName.parse(f"topic://{NAMESPACE}/new")
@@ -89,6 +91,7 @@ def test_new_topic_is_not_stale_until_it_has_missed_its_polls(rest: Rest, pulsar
     assert rest.json(CLUSTER)["staleTopics"] == 1
 
 
+@pytest.mark.nightly
 def test_idle_topics_add_no_statements_or_requests(pulsar: SimulatedPulsar) -> None:
     def measure_poll() -> tuple[int, int]:
         pulsar.requests.clear()
@@ -107,6 +110,7 @@ def test_idle_topics_add_no_statements_or_requests(pulsar: SimulatedPulsar) -> N
     assert measure_poll() == with_one
 
 
+@pytest.mark.nightly
 def test_topic_rests_only_once_its_stored_load_is_zero(pulsar: SimulatedPulsar) -> None:
     orders = AttachedTopic.objects.filter(topic__name="orders")
     rates = {"msg_rate_in": 50, "bytes_rate_in": 0, "msg_rate_out": 0, "bytes_rate_out": 0}
@@ -142,34 +146,40 @@ def test_split_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
     assert len(rest.json(f"{MIRRORS}/quiet")["segments"]) == 3
 
 
+@pytest.mark.nightly
 def test_new_subscription_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
     pulsar.topics["quiet"].backlogs["audit"] = 0
     assert_only_read_for_a_while(pulsar, "quiet")
     assert rest.json(f"{MIRRORS}/quiet/stats")["subscriptions"].keys() == {"audit", "billing"}
 
 
+@pytest.mark.nightly
 def test_topic_on_another_broker_is_read_directly(pulsar: SimulatedPulsar) -> None:
     pulsar.topics["quiet"].broker = "one:8080"
     assert_only_read_for_a_while(pulsar, "quiet")
 
 
+@pytest.mark.nightly
 def test_viewed_topic_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
     rest.json(f"{MIRRORS}/quiet/stats/summary")
     assert_only_read_for_a_while(pulsar, "quiet")
 
 
+@pytest.mark.nightly
 def test_topic_with_a_new_mode_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
     rest.call("PUT", f"{MIRRORS}/quiet/attachment", {"mode": "manage"})
     assert_only_read_for_a_while(pulsar, "quiet")
     assert rest.json(f"{MIRRORS}/quiet/attachment")["managed"]
 
 
+@pytest.mark.nightly
 def test_deleted_topic_loses_its_mirror(rest: Rest, pulsar: SimulatedPulsar) -> None:
     del pulsar.topics["quiet"]
     pulsar.run(60)
     assert list(list_stats(rest)) == ["orders"]
 
 
+@pytest.mark.nightly
 def test_resting_topic_reports_its_lag(rest: Rest, pulsar: SimulatedPulsar) -> None:
     quiet = pulsar.topics["quiet"]
     quiet.backlogs["billing"] = 100
@@ -178,6 +188,7 @@ def test_resting_topic_reports_its_lag(rest: Rest, pulsar: SimulatedPulsar) -> N
     assert list_stats(rest)["quiet"]["lagMs"] >= 360_000
 
 
+@pytest.mark.nightly
 def test_counters_add_the_traffic_that_rates_leave_out(pulsar: SimulatedPulsar) -> None:
     gap_count = TopicGap.objects.count()
     pulsar.topics["quiet"].messages += 1_001  # Its producer has disconnected.
@@ -192,6 +203,7 @@ def test_counters_add_the_traffic_that_rates_leave_out(pulsar: SimulatedPulsar) 
     assert count_messages("quiet") == pulsar.topics["quiet"].messages
 
 
+@pytest.mark.nightly
 def test_momentary_rate_of_a_new_client_is_not_multiplied(
     pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -244,6 +256,7 @@ def test_slow_broker_delays_only_its_own_topics(
     assert polls_ms == {"orders": now_ms, "quiet": now_ms - 10_000}
 
 
+@pytest.mark.nightly
 def test_report_does_not_keep_a_hanging_topic_fresh(
     rest: Rest, pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,6 +281,7 @@ def test_report_does_not_keep_a_hanging_topic_fresh(
     assert polls_ms == {"orders": now_ms - 10_000, "quiet": now_ms}
 
 
+@pytest.mark.nightly
 def test_slow_cluster_does_not_delay_another(
     pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -124,6 +124,7 @@ def outcomes(action: str) -> list[str]:
     return list(AuditEvent.objects.filter(action=action).order_by("pk").values_list("outcome", flat=True))
 
 
+@pytest.mark.nightly
 def test_topic_is_created_only_in_an_attached_namespace_that_exists(rest: Rest, orders: Orders) -> None:
     assert orders.in_pulsar("GET")["properties"] == rest.json(orders.mirror)["properties"] == {"team": "shop"}
     assert outcomes("topic.create") == ["requested", "done"]
@@ -169,6 +170,7 @@ def test_grants_of_a_topic_do_not_reach_its_successor(rest: Rest, orders: Orders
     assert rest.error("POST", f"{orders.mirror}/messages", {"value": 1}) == (404, "topic_deleted")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "path", ["{mirror}/messages", "{mirror}/subscriptions/billing/peek", "{schemas}/schemas"]
 )
@@ -241,6 +243,7 @@ def test_message_goes_to_the_segment_of_its_key_before_the_next_poll(rest: Rest,
     assert orders.backlogs() == {"billing": 6}
 
 
+@pytest.mark.nightly
 def test_backlog_quota_refuses_a_message_and_makes_a_replay_harmful(rest: Rest, orders: Orders) -> None:
     orders.send(1)
     quota = {"limitSize": 1, "limitTime": -1, "policy": "producer_exception"}
@@ -259,6 +262,7 @@ def test_backlog_quota_refuses_a_message_and_makes_a_replay_harmful(rest: Rest, 
     assert orders.backlogs() == {"billing": 1, "audit": 1}
 
 
+@pytest.mark.nightly
 def test_new_subscription_starts_where_it_is_asked_to_even_in_sealed_segments(
     rest: Rest, orders: Orders
 ) -> None:
@@ -280,6 +284,7 @@ def test_new_subscription_starts_where_it_is_asked_to_even_in_sealed_segments(
         assert rest.error("PUT", f"{path}/other?{option}") == (400, "invalid_parameter")
 
 
+@pytest.mark.nightly
 def test_rewind_and_clearing_across_a_split(rest: Rest, orders: Orders) -> None:
     after_two_ms = orders.send(2)
     orders.send(3)
@@ -518,6 +523,7 @@ def test_topic_shows_the_policies_in_force(orders: Orders) -> None:
     assert ("has no retention" in preview_reset(), "TTL" in preview_reset()) == (True, False)
 
 
+@pytest.mark.nightly
 def test_topics_policies_are_changed_audited_and_restored(rest: Rest, orders: Orders) -> None:
     def in_pulsar(name: str) -> Any:
         return orders.admin.get(f"topic/{orders.namespace}/orders/{name}")

@@ -257,6 +257,7 @@ def test_lifetime_falls_back_to_the_tokens_claim(issuer: ScriptedIssuer) -> None
 # Renewal and problems
 
 
+@pytest.mark.nightly
 def test_token_is_renewed_at_half_of_its_lifetime(
     rest: Rest, pulsar: GuardedPulsar, issuer: ScriptedIssuer
 ) -> None:
@@ -270,6 +271,7 @@ def test_token_is_renewed_at_half_of_its_lifetime(
     assert issuer.forms == [form | {"audience": "pulsar"}] * 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("poll_seconds", [10, 30])
 def test_one_minute_token_outlasts_the_next_poll(
     rest: Rest, pulsar: GuardedPulsar, issuer: ScriptedIssuer, settings: Settings, poll_seconds: int
@@ -317,6 +319,7 @@ def test_long_job_goes_on_with_the_renewed_token(
     assert pulsar.token == "issued-2"  # The new URL's token is not sent to the old one.
 
 
+@pytest.mark.nightly
 def test_failing_renewal_is_a_problem_until_it_succeeds(
     rest: Rest, pulsar: GuardedPulsar, issuer: ScriptedIssuer
 ) -> None:

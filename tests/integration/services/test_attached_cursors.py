@@ -53,6 +53,7 @@ def follow_fix(rest: Rest, problem: Any) -> None:
     assert rest.call("PUT", f"{path}?type={kind}").status_code == 204
 
 
+@pytest.mark.nightly
 def test_backlog_is_unknown_from_the_first_reading(rest: Rest, migrated: NativeTopic) -> None:
     assert find_problems(rest) == {}
 
@@ -80,6 +81,7 @@ def test_fix_of_the_problem_keeps_the_messages(rest: Rest, migrated: NativeTopic
     assert migrated.consume(1, 3) == [0, 1, 2]
 
 
+@pytest.mark.nightly
 def test_fix_works_with_the_token_of_a_tenants_admin(rest: Rest, migrated: NativeTopic) -> None:
     def refuse_segments(method: str, path: str, call: Callable[[], httpx.Response]) -> httpx.Response:
         return httpx.Response(401) if path.startswith("segments/") else call()
@@ -90,6 +92,7 @@ def test_fix_works_with_the_token_of_a_tenants_admin(rest: Rest, migrated: Nativ
     assert migrated.consume(1, 3) == [0, 1, 2]
 
 
+@pytest.mark.nightly
 def test_gap_in_a_sealed_segment_is_found_and_closed(rest: Rest, topic: NativeTopic) -> None:
     topic.leave_backlog()
     topic.call("POST", "/split/0")

@@ -46,6 +46,7 @@ def read_samples() -> dict[str, float]:
     return {line.partition("{")[0]: float(line.split()[-1]) for line in samples}
 
 
+@pytest.mark.nightly
 def test_history_has_the_consumers_but_no_suggestion(rest: Rest, pulsar: SimulatedPulsar) -> None:
     (summary,) = rest.json(f"{ORDERS}/stats/summary")["subscriptions"]
     history = rest.json(f"{ORDERS}/stats/history")["subscriptions"]["billing"]
@@ -54,6 +55,7 @@ def test_history_has_the_consumers_but_no_suggestion(rest: Rest, pulsar: Simulat
     assert set(history["suggestedConsumers"]) == {None}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("fault", ["outage", "partial answer"])
 def test_missed_polls_are_a_gap(rest: Rest, pulsar: SimulatedPulsar, fault: str) -> None:
     pulsar.is_down = fault == "outage"
@@ -105,6 +107,7 @@ def test_topic_becomes_unknown_when_nothing_polls_it(rest: Rest, monkeypatch: py
     assert (rest.json(TOTALS)["msgRateIn"], rest.json(TOTALS)["unknownRateTopicCount"]) == (0, 1)
 
 
+@pytest.mark.nightly
 def test_new_segment_without_traffic_has_unknown_rates_at_first(rest: Rest, pulsar: SimulatedPulsar) -> None:
     pulsar.add("quiet")
     pulsar.run(30)
@@ -138,6 +141,7 @@ def test_split_preview_invents_no_skew(pulsar: SimulatedPulsar) -> None:
     assert preview.children[0].rates == preview.children[1].rates
 
 
+@pytest.mark.nightly
 def test_entries_are_not_called_messages(rest: Rest, pulsar: SimulatedPulsar) -> None:
     samples = read_samples()
     assert samples["scalable_subscription_backlog_entries"] == 100
@@ -176,6 +180,7 @@ def test_watch_shows_the_thresholds_in_force(pulsar: SimulatedPulsar) -> None:
     assert read_threshold() == 11_500
 
 
+@pytest.mark.nightly
 def test_pulsars_own_changes_are_listed(rest: Rest, pulsar: SimulatedPulsar) -> None:
     orders = pulsar.topics["orders"]
     split_at_ms = milliseconds(pulsar.now())

@@ -166,6 +166,7 @@ def test_migrated_topic_is_split_and_pruned_between_polls(
         assert lineage["epoch"] == 5
 
 
+@pytest.mark.nightly
 def test_every_endpoint_works_or_names_the_owner(rest: Rest, remote: Remote) -> None:
     remote.call("PUT", "/subscriptions/0")
     poll()
@@ -305,6 +306,7 @@ def test_modes_decide_what_the_autoscaler_does(rest: Rest, remote: Remote) -> No
     assert "pulsar" not in {each["actor"] for each in rest.json(f"{remote.mirror}/operations")["operations"]}
 
 
+@pytest.mark.nightly
 def test_operation_reads_the_layout_before_each_attempt(rest: Rest, remote: Remote) -> None:
     remote.call("POST", "/split/0")
     set_mode(rest, "manage")
@@ -330,6 +332,7 @@ def test_operation_reads_the_layout_before_each_attempt(rest: Rest, remote: Remo
     assert remote.layout_changes == ["POST split/1"]
 
 
+@pytest.mark.nightly
 def test_topic_is_not_deleted_during_its_split(rest: Rest, remote: Remote, settings: Any) -> None:
     settings.SCALABLE_OPERATION_WAIT_SECONDS = 0.1  # A deletion first waits for the operation to end.
     rest.call("POST", CLUSTER, {"allows": ["topics"]})
@@ -342,7 +345,7 @@ def test_topic_is_not_deleted_during_its_split(rest: Rest, remote: Remote, setti
     assert rest.call("DELETE", remote.mirror).status_code == 204
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("override", [None, {}, {"enabled": False}, {"enabled": True, "maxSegments": 7}])
 def test_override_is_restored_despite_crashes_and_an_outage(
     rest: Rest, remote: Remote, override: Any
@@ -372,6 +375,7 @@ def test_override_is_restored_despite_crashes_and_an_outage(
     assert not Tenant.objects.filter(name__startswith="pulsar.")
 
 
+@pytest.mark.nightly
 def test_only_a_forced_detach_gives_up_an_override(
     rest: Rest, remote: Remote, monkeypatch: pytest.MonkeyPatch
 ) -> None:

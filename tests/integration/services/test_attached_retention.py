@@ -57,6 +57,7 @@ def test_topics_without_a_retention_are_left_to_pulsar(rest: Rest, topic: Native
     assert "Pulsar's autoscaler is unchanged" in problem["summary"]
 
 
+@pytest.mark.nightly
 def test_retention_ends_the_problem_and_starts_the_takeover(rest: Rest, topic: NativeTopic) -> None:
     assert find_problems(rest).keys() == {"no_retention"}
     set_topic_retention(topic, HOUR)
@@ -65,6 +66,7 @@ def test_retention_ends_the_problem_and_starts_the_takeover(rest: Rest, topic: N
     assert topic.change("split/0")["outcome"] == "SUCCEEDED"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_global", [False, True])
 def test_topics_own_retention_outranks_the_namespaces(managed: NativeTopic, is_global: bool) -> None:
     set_topic_retention(managed, NONE, is_global=is_global)
@@ -116,6 +118,7 @@ def test_namespaces_retention_counts_if_topic_policies_are_turned_off(managed: N
     assert managed.attachment["obstacle"] is None
 
 
+@pytest.mark.nightly
 def test_pulsars_own_split_gives_a_consumers_subscription_its_cursors(managed: NativeTopic) -> None:
     managed.leave_backlog()
     managed.change("split/0")

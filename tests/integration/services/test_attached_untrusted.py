@@ -170,7 +170,7 @@ def assert_stays_in_its_path(request: httpx.Request, *, topic: str) -> None:
     assert all(part == quote(part, safe=":=@,") and part not in {"", ".", ".."} for part in parts[3:])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=25, suppress_health_check=list(HealthCheck))
 @given(
     name=st.just("scratch") | short_texts.filter(lambda name: name != "orders"),
@@ -231,6 +231,7 @@ def test_hostile_text_harms_no_topic(
 # What cannot be cleaned
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "fields",
     [
@@ -254,6 +255,7 @@ def test_unusable_answer_makes_only_its_topic_stale(
     assert (list_stale(), rest.json(CLUSTER)["state"]) == (["scratch"], "CONNECTED")
 
 
+@pytest.mark.nightly
 def test_reading_that_the_database_rejects_makes_only_its_topic_stale(
     rest: Rest, pulsar: RecordingPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,6 +45,7 @@ def test_hold_without_a_sealed_segment_is_released(topic: NativeTopic) -> None:
     assert list_events("pulsar.release") == [{"hold": HOLD}]
 
 
+@pytest.mark.nightly
 def test_hold_on_a_sealed_segment_waits_for_a_retention(rest: Rest, topic: NativeTopic) -> None:
     topic.call("POST", "/split/0")
     poll()
@@ -75,6 +76,7 @@ def test_detaching_leaves_a_needed_hold_and_audits_it(rest: Rest, topic: NativeT
     assert list_events("pulsar.abandon") == [{"hold": HOLD}]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", ["scalable-topics-hold-ffffffff", "scalable-topics-reader-1f"])
 def test_other_leftover_is_shown_and_deleted_only_by_a_user(
     rest: Rest, topic: NativeTopic, name: str

@@ -70,6 +70,7 @@ def test_one_old_broker_forbids_every_change(rest: Rest, pulsar: SimulatedPulsar
     assert pulsar.requests == []
 
 
+@pytest.mark.nightly
 def test_old_broker_is_a_critical_problem_until_it_is_upgraded(rest: Rest, pulsar: SimulatedPulsar) -> None:
     update_cluster(name="prod", mode="observe")
     pulsar.versions["two:8080"] = "5.0.1"
@@ -147,6 +148,7 @@ def test_new_url_withdraws_the_confirmation(rest: Rest, pulsar: SimulatedPulsar)
     assert not rest.json(CLUSTER)["brokersUpgraded"]
 
 
+@pytest.mark.nightly
 def test_topics_that_wait_for_a_retention_are_read_in_turn(
     rest: Rest, pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +168,7 @@ def test_topics_that_wait_for_a_retention_are_read_in_turn(
     assert rest.json(CLUSTER)["managedTopics"] == 6
 
 
+@pytest.mark.nightly
 def test_pulsar_4_is_refused_with_its_version(
     rest: Rest, pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,6 +182,7 @@ def test_pulsar_4_is_refused_with_its_version(
     assert "Pulsar 4.0.12, which has no scalable topics. Upgrade" in response.json()["reason"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("body", "remedy"),
     [

@@ -36,7 +36,7 @@ CALLS: dict[str, Callable[[TopicName], object]] = {
 }
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("call", CALLS)
 def test_query_count_is_constant(call: str) -> None:
     costs = []

@@ -149,6 +149,7 @@ def compare(*changes: Change, deletes: int) -> list[str]:
     return [effect.description.partition(" (")[0] for effect in effects]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ["stream", "queue", "checkpoint"])
 def test_retention_and_ttl_count_each_message_once_across_a_split(topic: TopicRecord, kind: str) -> None:
     subscribe(topic, **KINDS[kind])
@@ -182,6 +183,7 @@ def test_ttl_reads_the_keys_of_a_divided_segment(topic: TopicRecord) -> None:
     assert 0 < count_missed()["s"] < 40
 
 
+@pytest.mark.nightly
 def test_unfinished_and_delayed_jobs_stay_until_a_stricter_rule_takes_them(topic: TopicRecord) -> None:
     subscribe(topic, "jobs", kind=QUEUE)
     send_delayed(topic)
@@ -424,6 +426,7 @@ def test_writer_loses_a_permission_that_two_revoked_roles_gave_it(topic: TopicRe
     assert list_kinds(*revocations) == [["revokes_permission"]] * 2
 
 
+@pytest.mark.nightly
 def test_one_limit_and_one_deadline_cover_all_grants(
     topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -511,6 +514,7 @@ def test_what_a_sample_misses_is_not_called_harmless(
     assert compare(change, deletes=1) == ["may delete or block messages that were not counted"]
 
 
+@pytest.mark.nightly
 def test_many_topics_share_statements_and_only_suspects_go_uncounted(monkeypatch: pytest.MonkeyPatch) -> None:
     def add_topics(numbers: range) -> None:
         for number in numbers:

@@ -41,8 +41,7 @@ def test_interrupted_work_spends_the_budget_of_the_caller() -> None:
         assert process.call(os.getpid) == pid
 
 
-@pytest.mark.sweep(rest="nightly")
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "work",
     [

@@ -252,6 +252,7 @@ def test_sender_waits_for_a_rate_limit_without_holding_other_webhooks(
     assert list_events(limited) == [("started", "a"), ("started", "a"), ("started", "b")]
 
 
+@pytest.mark.nightly
 def test_endless_rate_limit_is_treated_as_an_outage(
     receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:

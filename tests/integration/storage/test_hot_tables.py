@@ -203,7 +203,7 @@ def test_query_cost_does_not_grow_with_deleted_cursors(storage: SegmentStorage, 
     assert {name: pages for name, pages in final.items() if pages > baseline[name] + 25} == {}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
 def test_stable_offset_lookup_skips_ended_transactions(old_snapshot: None) -> None:
     topic = make_topic("ledger", segments=1)

@@ -57,6 +57,7 @@ def test_delete_removes_contents_and_is_idempotent(storage: SegmentStorage) -> N
     assert storage.producer_sequences(key, producer="p") == []
 
 
+@pytest.mark.nightly
 def test_bulk_create_preserves_existing_stores(storage: SegmentStorage) -> None:
     key = new_store(storage, "a")
     append_batches(storage, key, [batch(0, 3), batch(3, 5)], producer="p")

@@ -71,6 +71,7 @@ def filled_store(storage: SegmentStorage, number: int = 30, each: int = 10) -> S
     return key
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 def test_shared_cursor_matches_reference_model(storage: SegmentStorage) -> None:
     @settings(max_examples=example_count(storage, 60), deadline=None, derandomize=True)

@@ -37,6 +37,7 @@ def operations(admin: Admin) -> list[tuple[str, str, str | None]]:
     return [(each["kind"], each["reason"], each["outcome"]) for each in admin.list_operations(TOPIC)]
 
 
+@pytest.mark.nightly
 async def test_joining_and_leaving_consumers_trigger_evaluation(
     live_node: LiveNode, admin: Admin, celery_worker_process: ManagedProcess
 ) -> None:

@@ -107,6 +107,7 @@ def _decided(topic: TopicRecord) -> bool:
     return bool(autoscaler.list_decisions(name=topic.name, limit=1))
 
 
+@pytest.mark.nightly
 def test_sweep_recovers_request_made_while_broker_is_down(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:

@@ -45,6 +45,7 @@ def test_daily_task_queues_compaction_and_report_once(data: Path) -> None:
     ]
 
 
+@pytest.mark.nightly
 def test_failed_job_records_error(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(data)
     monkeypatch.setenv("SCALABLE_SPARK_STORAGE", "spark")  # The job must find the same folder as its worker.
@@ -95,6 +96,7 @@ def flaky_database(transactional_db: None) -> Iterator[None]:
         cursor.execute("DROP SEQUENCE ends_written")
 
 
+@pytest.mark.nightly
 def test_saving_outcome_is_retried_after_disconnect(data: Path, flaky_database: None) -> None:
     job = services.start_job(kind=JobKind.DAILY_REPORT, options={}, actor="test")
     jobs.run_spark_job(job.job_id)
@@ -131,6 +133,7 @@ def test_finished_counts_are_capped_at_totals(status: dict[str, Any], counts: Co
     assert spark_jobs.parse_counts(status) == counts
 
 
+@pytest.mark.nightly
 def test_worker_deletes_output_of_unknown_jobs(data: Path) -> None:
     job = services.start_job(kind=JobKind.DAILY_REPORT, options={}, actor="test")
     kept = Path(services.result_location(job.job_id))

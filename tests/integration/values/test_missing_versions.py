@@ -98,6 +98,7 @@ def test_other_writers_must_state_the_version(admin: Admin, command: Command) ->
     assert list_versions(admin) == [0, 1, 0]
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("versions")
 def test_pulsar_client_may_omit_the_version(admin: Admin, live_node: LiveNode) -> None:
     with connect(live_node) as client:
@@ -105,6 +106,7 @@ def test_pulsar_client_may_omit_the_version(admin: Admin, live_node: LiveNode) -
     assert list_versions(admin) == [1]
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("versions")
 def test_dead_letter_without_a_schema_gets_none_of_its_new_topic(admin: Admin) -> None:
     admin.create_topic("plain")
@@ -123,6 +125,7 @@ def test_dead_letter_without_a_schema_gets_none_of_its_new_topic(admin: Admin) -
     assert list_versions(admin, "plain") == [None, None]
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("versions")
 def test_flush_and_close_raise_an_error_that_nobody_has_seen() -> None:
     seen: list[BaseException | None] = []
@@ -147,6 +150,7 @@ def test_flush_and_close_raise_an_error_that_nobody_has_seen() -> None:
         producer.submit("k", b"ignored")
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("versions")
 def test_asyncio_producer_raises_an_error_that_nobody_has_seen() -> None:
     async def produce() -> None:

@@ -27,6 +27,7 @@ def decoded(admin: Admin, topic: str = TOPIC) -> list[Any]:
     ]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("arguments", ["produce orders -m", "messages resend orders 0:0 --value"])
 def test_value_is_encoded_or_refused_unless_it_is_raw(admin: Admin, command: Command, arguments: str) -> None:
     admin.register_schema(TOPIC, "AVRO", BILLS[0])
@@ -54,6 +55,7 @@ def test_edit_keeps_the_compression_and_needs_the_right_to_read(admin: Admin) ->
         writer.resend_message(TOPIC, 0, 0)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("kind", "definition", "plain", "hidden"),
     [
@@ -85,6 +87,7 @@ def test_export_decodes_more_than_one_page_can(admin: Admin, command: Command) -
     assert [json.loads(row["value"]).popitem()[1] for row in rows] == list(range(50))
 
 
+@pytest.mark.nightly
 def test_incompatible_history_is_imported_only_into_a_new_topic(
     admin: Admin, command: Command, tmp_path: Path
 ) -> None:
@@ -107,6 +110,7 @@ def test_incompatible_history_is_imported_only_into_a_new_topic(
     assert "incompatible" in command("messages", "import", "used", "-f", path).err
 
 
+@pytest.mark.nightly
 def test_consumed_message_takes_its_schema_to_another_topic(
     admin: Admin, command: Command, tmp_path: Path
 ) -> None:

@@ -57,6 +57,7 @@ def send_and_change_schema(admin: Admin) -> None:
     admin.register_schema(TOPIC, "AVRO", BILLS[2])
 
 
+@pytest.mark.nightly
 def test_live_and_later_readers_get_the_version_of_the_storage_time(admin: Admin) -> None:
     live = []
     with Producer(topic=TOPIC) as producer:
@@ -76,6 +77,7 @@ def test_live_and_later_readers_get_the_version_of_the_storage_time(admin: Admin
     assert [each["schemaVersion"] for each in admin.browse_messages(TOPIC)["messages"]] == live
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", [StreamConsumer, QueueConsumer, MultiTopicQueueConsumer])
 def test_consumer_resolves_each_version_to_its_own_schema(admin: Admin, kind: Any) -> None:
     send_and_change_schema(admin)
@@ -88,6 +90,7 @@ def test_consumer_resolves_each_version_to_its_own_schema(admin: Admin, kind: An
     assert values[1].notes is not values[2].notes
 
 
+@pytest.mark.nightly
 def test_ordered_worker_waits_for_a_schema_that_cannot_be_read_yet(
     admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +112,7 @@ def test_ordered_worker_waits_for_a_schema_that_cannot_be_read_yet(
     assert (handled, outages) == ([Tipped(50)], [])
 
 
+@pytest.mark.nightly
 async def test_protobuf_class_is_registered_and_decoded(admin: Admin) -> None:
     serializer, api = Serializer.protobuf(Api), Api(name="shop", methods=[Method(name="buy")])
     async with AsyncProducer(topic=TOPIC, serializer=serializer) as producer:
@@ -133,6 +137,7 @@ def test_producer_refuses_a_wrong_schema_or_value() -> None:
         Producer(topic=TOPIC, serializer=Serializer.avro(ORDER))
 
 
+@pytest.mark.nightly
 def test_unknown_version_fails_only_its_message(admin: Admin) -> None:
     with Producer(topic=TOPIC) as producer:
         producer.send("k", ENCODED_BILL, schema_version=9)
@@ -143,6 +148,7 @@ def test_unknown_version_fails_only_its_message(admin: Admin) -> None:
         assert consumer.receive(TIMEOUT_SECONDS).value == Tipped(50)
 
 
+@pytest.mark.nightly
 def test_dead_letter_of_the_least_role_is_decoded_without_its_origin(admin: Admin) -> None:
     Rest().call("POST", f"{NAMESPACE}/{TOPIC}/permissions/worker", ["consume", "produce"])
     send_and_change_schema(admin)
@@ -157,7 +163,7 @@ def test_dead_letter_of_the_least_role_is_decoded_without_its_origin(admin: Admi
     assert SchemaDecoder(admin).decode(letter.topic, letter.value, letter.schema_version) == BILL
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["Exclusive", "Shared", "KeyShared"])
 def test_apaches_python_client_interoperates(admin: Admin, live_node: LiveNode, kind: str) -> None:
     send_and_change_schema(admin)

@@ -71,6 +71,7 @@ def test_invalid_definition_is_neither_registered_nor_replicated(admin: Admin) -
     assert (count_invalid(ORDERS), admin.get_schema(ORDERS)["version"]) == (3, 0)
 
 
+@pytest.mark.nightly
 def test_stored_invalid_definition_is_withheld_but_its_messages_are_copied(admin: Admin) -> None:
     insert(get_incarnation(ORDERS), 0, Schema(SchemaType.AVRO, INVALID.encode()), deleted=False)
     send(schema_version=admin.register_schema(ORDERS, "AVRO", INVALID))
@@ -95,6 +96,7 @@ def test_stored_invalid_definition_is_withheld_but_its_messages_are_copied(admin
     assert copy_schema(admin, ORDERS, 0, COPY) == 1
 
 
+@pytest.mark.nightly
 def test_export_with_an_invalid_definition_is_imported(
     admin: Admin, command: Command, tmp_path: Path
 ) -> None:
@@ -112,6 +114,7 @@ def test_export_with_an_invalid_definition_is_imported(
         assert (definitions(admin, topic), count_invalid(topic)) == (expected, 1), result.err
 
 
+@pytest.mark.nightly
 def test_pruning_makes_room_in_a_full_history(admin: Admin, command: Command) -> None:
     for version in range(MAX_VERSIONS):
         insert(get_incarnation(ORDERS), version, Schema(SchemaType.STRING), deleted=True)
@@ -176,6 +179,7 @@ def test_version_that_is_written_behind_the_scan_is_kept(
     assert definitions(admin) == [BILLS[0], ""]
 
 
+@pytest.mark.nightly
 def test_pruned_version_is_refused_until_it_is_registered_again(admin: Admin) -> None:
     register = partial(admin.register_schema, ORDERS, "AVRO", BILLS[0], deleted=True)
     version = register()
@@ -188,6 +192,7 @@ def test_pruned_version_is_refused_until_it_is_registered_again(admin: Admin) ->
     assert admin.prune_schemas(ORDERS, force=True) == []
 
 
+@pytest.mark.nightly
 def test_version_is_not_pruned_until_the_dead_letters_are_redriven(admin: Admin) -> None:
     admin.register_schema(ORDERS, "AVRO", BILLS[0], deleted=True)
     admin.create_subscription(ORDERS, "s")
@@ -206,6 +211,7 @@ def test_version_is_not_pruned_until_the_dead_letters_are_redriven(admin: Admin)
     assert found.decoded.problem is None
 
 
+@pytest.mark.nightly
 def test_letter_that_refers_to_a_pruned_version_does_not_stop_a_redrive(admin: Admin) -> None:
     admin.register_schema(ORDERS, "AVRO", BILLS[0], deleted=True)
     admin.prune_schemas(ORDERS)

@@ -225,6 +225,7 @@ async def test_audit_log_names_and_filters_events(console: Console) -> None:
     await expect(page.locator("#to")).to_have_value("2020-01-01T12:00")
 
 
+@pytest.mark.nightly
 async def test_configure_and_force_delete_topic(console: Console) -> None:
     page, properties = console.page, {"team": "sales", "note": "two\nlines"}
     console.call("PUT", ORDERS, properties)

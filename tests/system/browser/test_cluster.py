@@ -197,6 +197,7 @@ def finish_jobs() -> None:
         jobs.end_job(job_id=job_id, runner=RUNNER, state=JobState.SUCCEEDED, result=result)
 
 
+@pytest.mark.nightly
 async def test_start_follow_and_cancel_job_and_read_results(console: Console) -> None:
     page, table = console.page, console.page.locator("#jobs")
     pretend_load_history()

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from playwright.async_api import expect
 
 from scalable.cli import yaml_files
@@ -24,6 +25,7 @@ PRODUCTION = {
 }
 
 
+@pytest.mark.nightly
 async def test_staging_copies_differences_and_applies_an_edited_export(
     console: Console, tmp_path: Path
 ) -> None:

@@ -38,6 +38,7 @@ CLOSE_DIALOG = """async () => {
 }"""
 
 
+@pytest.mark.nightly
 async def test_components_are_accessible_and_actions_are_guarded(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", "scalable/public/default/orders")

@@ -15,6 +15,7 @@ async def test_list_of_users_leads_to_the_console(console: Console) -> None:
     await expect(console.page.locator("#access-tabs [aria-current]")).to_contain_text("Users")
 
 
+@pytest.mark.nightly
 async def test_split_segment(console: Console) -> None:
     page = console.page
     console.call("PUT", "scalable/public/default/orders?numInitialSegments=4")

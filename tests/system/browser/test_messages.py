@@ -77,6 +77,7 @@ async def test_details_of_a_dead_letter_show_its_reason(console: Console) -> Non
     await console.check_accessibility()
 
 
+@pytest.mark.nightly
 async def test_copying_and_editing_keep_every_other_byte(console: Console) -> None:
     page = console.page
     values = ['{"item":\r\n"lamp"}\r\n', "\ufefflamp\r\n\u240d\n\r\0" + "x " * 35_000]
@@ -186,6 +187,7 @@ async def test_send_browse_and_tail_messages(console: Console) -> None:
     await expect(rows).to_have_count(100)
 
 
+@pytest.mark.nightly
 async def test_redrive_a_dead_letter(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", TOPIC)

@@ -29,6 +29,7 @@ def announce_lag() -> None:
     announce()
 
 
+@pytest.mark.nightly
 async def test_add_test_mute_and_delete_a_webhook(working: Console) -> None:
     page, dialog = working.page, working.page.get_by_role("dialog")
     webhooks, deliveries = page.locator("#webhooks"), page.locator("#deliveries")

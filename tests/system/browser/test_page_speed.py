@@ -107,6 +107,7 @@ async def test_page_that_was_loaded_ahead_has_no_data_and_ends_with_the_login(
     assert (await navigation.value).url.endswith("/login?next=/overview")
 
 
+@pytest.mark.nightly
 async def test_large_layout_arrives_compressed(console: Console) -> None:
     frames = []
 

@@ -147,6 +147,7 @@ def add_standby() -> None:
     record_report(record.subscription_id, "west", report)
 
 
+@pytest.mark.nightly
 async def test_standby_names_its_peer_before_a_backlog_is_cleared(console: Console) -> None:
     page, warning = console.page, "This also applies to west, where its consumers run."
     dialog = page.get_by_role("dialog")

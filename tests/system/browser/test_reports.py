@@ -58,6 +58,7 @@ def record_day(day: date) -> None:
     store_report(day, orders, clicks, verdicts=verdicts, unreadable=["a"], **times)
 
 
+@pytest.mark.nightly
 async def test_create_report_and_apply_its_recommendation(console: Console) -> None:
     page = console.page
     pretend_load_history()

@@ -26,6 +26,7 @@ async def click(page: Page, *labels: str) -> None:
         await page.get_by_role("button", name=label, exact=True).click()
 
 
+@pytest.mark.nightly
 async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(console: Console) -> None:
     page, limit = console.page, console.page.get_by_label("Maximum segments")
     console.call("PUT", TOPIC)

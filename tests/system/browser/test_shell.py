@@ -67,6 +67,7 @@ async def test_search_finds_a_topic_in_another_namespace(console: Console) -> No
     await expect(page).to_have_url(re.compile("/namespaces/public/shop.*setting=retention"))
 
 
+@pytest.mark.nightly
 async def test_user_logs_in_and_switches_to_their_namespace(console: Console) -> None:
     page = console.page
     console.call("PUT", "namespaces/public/shop")
@@ -173,6 +174,7 @@ async def test_health_theme_and_phone_navigation(console: Console) -> None:
     await expect(page.get_by_role("heading", level=1)).to_have_text("REST API")
 
 
+@pytest.mark.nightly
 async def test_read_only_mode_disables_controls(console: Console, processes: ProcessFactory) -> None:
     read_only = await console.on_node(processes.node(SCALABLE_READ_ONLY="true"))
     await read_only.open("/topics")

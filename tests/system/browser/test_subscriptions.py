@@ -129,6 +129,7 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
     await expect(page.get_by_text("No subscriptions yet")).to_be_visible()
 
 
+@pytest.mark.nightly
 async def test_subscription_leads_to_its_next_message_and_skips_only_that(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     subscription = f"{ORDERS}/subscriptions/billing"

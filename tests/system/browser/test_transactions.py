@@ -20,6 +20,7 @@ def block_subscriptions() -> None:
     begin()
 
 
+@pytest.mark.nightly
 async def test_find_and_abort_a_blocking_transaction(console: Console) -> None:
     page = console.page
     await run_sync(block_subscriptions)

@@ -106,6 +106,7 @@ async def test_cancelled_upload_says_how_much_is_stored(console, tmp_path):
     await expect(dialog).to_contain_text(f"Upload sends the other {COUNT - len(numbers):,}.")
 
 
+@pytest.mark.nightly
 async def test_interrupted_upload_continues_after_a_reload(console, tmp_path):
     page = console.page
     dialog, submit = await open_upload(console)

@@ -108,6 +108,7 @@ def test_upload_can_exceed_the_limit_of_other_bodies(serve: Serve, tls: ssl.SSLC
         assert http.put(f"{TOPIC_PATH}/uploads/u?format=lines", content=content).json()["stored"] == 18
 
 
+@pytest.mark.nightly
 def test_pages_stay_below_the_prefix(serve: Serve, tls: ssl.SSLContext) -> None:
     prefix = "/topics"  # This is also the path of a page.
     url = serve(prefix)

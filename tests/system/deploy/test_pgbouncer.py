@@ -62,6 +62,7 @@ def manage(environment: Mapping[str, str], *arguments: str) -> subprocess.Comple
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.expected_errors(PAUSED_CLIENT)
 def test_messages_flow_across_a_split_and_lock_waits_time_out(
     processes: ProcessFactory, start_pooler: StartPooler
@@ -97,6 +98,7 @@ def test_messages_flow_across_a_split_and_lock_waits_time_out(
     assert read_metric(node, "scalable_database_wal_bytes_total") > 0
 
 
+@pytest.mark.nightly
 @pytest.mark.expected_errors(DATABASE_OUTAGE, "read-only")
 def test_read_only_sessions_of_the_pooler_are_ended(
     processes: ProcessFactory, start_pooler: StartPooler
@@ -115,6 +117,7 @@ def test_read_only_sessions_of_the_pooler_are_ended(
         admin.create_topic(TOPIC)
 
 
+@pytest.mark.nightly
 async def test_two_nodes_append_to_the_same_segment(
     processes: ProcessFactory, start_pooler: StartPooler
 ) -> None:
@@ -129,6 +132,7 @@ def test_long_statement_is_not_mistaken_for_silence(start_pooler: StartPooler) -
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.nightly
 def test_unusable_settings_are_refused_with_a_remedy_that_works(start_pooler: StartPooler) -> None:
     defaults = {
         "default_transaction_isolation": "serializable",

@@ -33,7 +33,7 @@ def test_every_pulsar_admin_command_has_an_example() -> None:
         assert any(f"scalable-topics {command} " in title for title in titles), command
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 def test_examples_return_documented_status(
     live_node: LiveNode, celery_worker_process: ManagedProcess

@@ -38,7 +38,7 @@ def drive_until_cut(operation_id: str, url: str, phase: Phase, point: ProbePoint
         connections.close_all()
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", OperationKind)
 def test_operation_resumes_after_connection_loss(
     service_environment: dict[str, str], kind: OperationKind

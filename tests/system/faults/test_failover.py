@@ -17,6 +17,7 @@ WAIT_SECONDS = 90
 NEVER_SECONDS = 3_600
 
 
+@pytest.mark.nightly
 def test_clients_follow_the_primary_without_waiting_for_a_timeout(sandbox: Sandbox) -> None:
     sandbox.clear_redis()
     with DatabasePair(sandbox) as database, ExitStack() as stack:

@@ -229,6 +229,7 @@ async def close(client: Any) -> None:
         await client.close()
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("method", "restart_node"), [("dump", False), ("files", True), ("replica", False)])
 async def test_clients_report_a_rollback(
     database: Database, node: LiveNode, method: str, restart_node: bool
@@ -279,6 +280,7 @@ async def test_clients_report_a_rollback(
         await app.topics.wait_for(lambda names: len(names) == 2, WAIT_SECONDS)
 
 
+@pytest.mark.nightly
 async def test_failed_restore_keeps_the_database_in_service(database: Database, node: LiveNode) -> None:
     async with AsyncExitStack() as stack:
         app = Application(node, stack)
@@ -345,6 +347,7 @@ def test_schema_is_restored_beside_the_old_one(sandbox: Sandbox, database: Datab
         ).rowcount
 
 
+@pytest.mark.nightly
 async def test_clients_continue_after_ordinary_restarts(database: Database, node: LiveNode) -> None:
     async with AsyncExitStack() as stack:
         app = Application(node, stack)
@@ -362,6 +365,7 @@ async def test_clients_continue_after_ordinary_restarts(database: Database, node
         await app.watch.wait_for_epoch(1, WAIT_SECONDS)
 
 
+@pytest.mark.nightly
 async def test_consumers_repeat_lost_acknowledgements(database: Database, node: LiveNode) -> None:
     async with AsyncExitStack() as stack:
         app = Application(node, stack)

@@ -28,6 +28,7 @@ KEYS = [str(number) for number in range(20)]
 LONG_SECONDS = SILENCE_SECONDS + 3
 
 
+@pytest.mark.nightly
 async def test_every_client_moves_to_another_node(processes: ProcessFactory) -> None:
     async def send(value: bytes) -> None:
         await producer.send_batch([(key, value) for key in KEYS])

@@ -168,6 +168,7 @@ def topic(live_node: LiveNode) -> Topic:
 # Order and watermarks
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("celery_worker_process")
 @pytest.mark.parametrize(
     "field", [None, pytest.param("departure_ms", marks=pytest.mark.nightly)], ids=["event times", "values"]
@@ -392,6 +393,7 @@ def test_idle_topic_does_not_hold_back_another(flink: Cluster, topic: Topic) -> 
     wait_until(lambda: watermark(job) == 2_000)
 
 
+@pytest.mark.nightly
 def test_overlapping_transactions_do_not_stall_a_reader(flink: Cluster, topic: Topic) -> None:
     job = flink.submit(topic.source(setMaxOutOfOrderness=0, setMaxSendDelay=500), readers=2)
     url, secret = topic.node.url, topic.node.admin_token
@@ -428,6 +430,7 @@ def test_job_starts_at_a_time_or_at_the_end(flink: Cluster, topic: Topic, admin:
 # Decoding
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["messages", "rows"])
 def test_every_batch_version_is_decoded(flink: Cluster, topic: Topic, kind: Any) -> None:
     keyed = [Record(f"ключ{each}", b"\xff" * each, 7 + each * 2**27, each) for each in range(20)]
@@ -485,6 +488,7 @@ def test_damaged_batch_fails_the_job_until_it_is_skipped(flink: Cluster, topic: 
 # Retention and lost data. The tests' retention period is zero.
 
 
+@pytest.mark.nightly
 def test_subscription_retains_all_after_the_last_checkpoint(
     flink: Cluster, topic: Topic, admin: Admin
 ) -> None:
@@ -514,6 +518,7 @@ def test_subscription_retains_all_after_the_last_checkpoint(
     assert sorted(numbers(restored, at_least=250)) == list(range(200, 450))
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("lost_segment", ["trimmed", "pruned", "never seen"])
 def test_deleted_messages_fail_the_job(flink: Cluster, topic: Topic, admin: Admin, lost_segment: str) -> None:
     def delete_all() -> None:
@@ -544,6 +549,7 @@ def test_deleted_messages_fail_the_job(flink: Cluster, topic: Topic, admin: Admi
     assert "were deleted. Skipping them." in flink.log.read_text()
 
 
+@pytest.mark.nightly
 def test_deleted_or_recreated_topic_fails_the_job(flink: Cluster, topic: Topic, admin: Admin) -> None:
     topic.send([1])
     job = flink.submit(topic.source(), settings=RESTARTS)
@@ -555,6 +561,7 @@ def test_deleted_or_recreated_topic_fails_the_job(flink: Cluster, topic: Topic, 
     assert_fails(flink.submit(topic.source(), restore=checkpoint, settings=RESTARTS), "deleted and recreated")
 
 
+@pytest.mark.nightly
 @pytest.mark.expected_errors(DATABASE_OUTAGE)
 def test_job_survives_a_database_restart_but_not_a_rollback(flink: Cluster, topic: Topic) -> None:
     append(topic.record, 0, "1")

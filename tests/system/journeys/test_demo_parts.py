@@ -38,6 +38,7 @@ from tests.support.processes import LiveNode
 FIRST_DEPARTURE_MS = 1_357_035_300_000  # 1 January 2013, 05:15 in New York
 
 
+@pytest.mark.nightly
 def test_flights_are_ordered_and_keyed_by_tail_number() -> None:
     flights = list(read_flights(3_000))
     rows = [json.loads(flight.value) for flight in flights]
@@ -70,6 +71,7 @@ def list_subscription_names(admin: Admin, topic: TopicName) -> list[str]:
         return []
 
 
+@pytest.mark.nightly
 async def test_concurrent_demo_on_same_topic_is_rejected(live_node: LiveNode, tmp_path: Path) -> None:
     services = RunningServices((live_node.url,), tmp_path, live_node.admin_token, "")
     first, topic = Demo(plan_for(1_000), services), STREAMS["flights"].topic

@@ -83,7 +83,7 @@ def test_wrong_password_gives_one_line(
     assert line.endswith(f"Check {setting}.")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_only_working_processes_become_ready(processes: ProcessFactory, tmp_path: Path) -> None:
     lost = processes.replicator(SCALABLE_READY_FILE=str(tmp_path / "lost"), REDIS_URL=f"redis://{HOST}:1/0")
     wait_until(lambda: " started" in lost.log.tail())
@@ -95,6 +95,7 @@ def test_only_working_processes_become_ready(processes: ProcessFactory, tmp_path
     assert not (tmp_path / "lost").exists()
 
 
+@pytest.mark.nightly
 def test_malformed_url_gives_one_line() -> None:
     assert "DATABASE_URL" in fail("serve", DATABASE_URL=f"postgresql://user:x@{PASSWORD}@host/name")
 

@@ -8,6 +8,7 @@ from launch.data_directory import DataDirectory
 from launch.processes.process import LaunchError
 
 
+@pytest.mark.nightly
 def test_unusable_directory_is_reported_with_hint(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("no folder")
     with pytest.raises(LaunchError, match=r"file/data cannot be used \(Not a directory\)") as caught:

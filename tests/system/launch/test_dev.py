@@ -51,6 +51,7 @@ def wait_for_server(process: subprocess.Popen[bytes], data: Path) -> dict[str, s
     return services
 
 
+@pytest.mark.nightly
 def test_development_server_ignores_the_servers_of_the_application(tmp_path: Path) -> None:
     data, output = tmp_path / ".scalable-topics", tmp_path / "output"
     environment = {**user_environment(), **APPLICATION_VARIABLES, "DJANGO_SETTINGS_MODULE": "shop.settings"}

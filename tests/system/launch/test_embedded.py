@@ -93,6 +93,7 @@ def test_world_writable_state_home_is_rejected(
         embedded_postgres(directory=private_dir / "postgres", durable=False)
 
 
+@pytest.mark.nightly
 def test_interrupted_initdb_is_retried(private_dir: Path) -> None:
     account = placement.server_account()
     home = placement.cluster_home(private_dir / "postgres", account)

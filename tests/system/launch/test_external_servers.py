@@ -113,6 +113,7 @@ def test_connection_parameters_may_be_in_query_string(
     check_servers(load_settings())
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", ["", " "])
 def test_empty_data_dir_is_rejected(tmp_path: Path, name: str) -> None:
     result = subprocess.run(

@@ -14,7 +14,7 @@ from tests.support.children import user_environment
 from tests.support.paths import ROOT
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_older_database_is_rejected(service_environment: dict[str, str], tmp_path: Path) -> None:
     command = [sys.executable, "-m", "launch", "up", "--no-spark", "--data-dir", str(tmp_path)]
     environment = user_environment() | {

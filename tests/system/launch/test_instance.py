@@ -28,6 +28,7 @@ __all__ = ["launched"]
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
+@pytest.mark.nightly
 @pytest.mark.spark
 @pytest.mark.fresh_servers
 def test_instance_starts_and_stops_cleanly_on_sigterm(launched: Launched) -> None:

@@ -59,7 +59,7 @@ def test_ctrl_c_during_import_exits_quietly(tmp_path: Path, name: str) -> None:
     assert (result.returncode, result.stdout, result.stderr) == (-signal.SIGINT, "", "")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_ignored_sigint_stays_ignored(tmp_path: Path) -> None:
     ignoring = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)\n"
     (tmp_path / "sitecustomize.py").write_text(ignoring + INTERRUPTING.format(name="launch.demo"))

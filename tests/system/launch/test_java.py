@@ -38,7 +38,7 @@ def test_system_java_is_preferred(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert java_environment() == {"JAVA_HOME": str(home)}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("script", [JAVA_8, NO_JAVA])
 def test_downloaded_java_is_the_fallback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str

@@ -28,7 +28,7 @@ def mint(**environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_secret", [True, False])
 def test_token_secret_is_required(has_secret: bool) -> None:
     run = mint(SCALABLE_TOKEN_SECRET=TOKEN_SECRET) if has_secret else mint()
@@ -36,6 +36,7 @@ def test_token_secret_is_required(has_secret: bool) -> None:
     assert run.stdout.count(".") == 2 if has_secret else "SCALABLE_TOKEN_SECRET" in run.stderr
 
 
+@pytest.mark.nightly
 def test_token_is_registered_when_database_is_configured(service_environment: dict[str, str]) -> None:
     url, secret = service_environment["DATABASE_URL"], settings.SCALABLE_TOKEN_SECRET
     run = mint(SCALABLE_TOKEN_SECRET=secret, DATABASE_URL=url)

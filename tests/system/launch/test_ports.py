@@ -27,7 +27,7 @@ def automatic_ports() -> set[int]:
 
 
 @linux_only
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_chosen_ports_are_not_given_to_other_sockets(request: pytest.FixtureRequest) -> None:
     reservations = PortReservations(HOST)
     request.addfinalizer(reservations.release)

@@ -140,6 +140,7 @@ def test_changed_requirements_or_version_trigger_reinstall(
     assert not run.is_installed(developer=False)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("with_uv", [True, False])
 def test_package_with_another_hash_is_refused(
     run: Any,

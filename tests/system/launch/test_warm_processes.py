@@ -53,6 +53,7 @@ def program(starter: WarmStarter, tmp_path: Path) -> Program:
     return make
 
 
+@pytest.mark.nightly
 def test_child_has_own_arguments_environment_and_exit_code(program: Program) -> None:
     child = program("one", "two")
     child.spawn()
@@ -61,6 +62,7 @@ def test_child_has_own_arguments_environment_and_exit_code(program: Program) -> 
     assert "one two red False True" in child.log.tail()
 
 
+@pytest.mark.nightly
 def test_wait_times_out_and_signal_ends_child(program: Program) -> None:
     child = program("sleep")
     child.spawn()
@@ -70,6 +72,7 @@ def test_wait_times_out_and_signal_ends_child(program: Program) -> None:
     child.stop()
 
 
+@pytest.mark.nightly
 def test_child_outlives_fork_server_and_is_reaped(program: Program, starter: WarmStarter) -> None:
     child = program("sleep")
     child.spawn()
@@ -81,6 +84,7 @@ def test_child_outlives_fork_server_and_is_reaped(program: Program, starter: War
         os.waitpid(child.pid, os.WNOHANG)
 
 
+@pytest.mark.nightly
 def test_wait_raises_timeout_expired(program: Program) -> None:
     child = program("sleep")
     child.spawn()
@@ -90,6 +94,7 @@ def test_wait_raises_timeout_expired(program: Program) -> None:
     child.stop()
 
 
+@pytest.mark.nightly
 def test_loaded_product_declines_settings_that_it_has_read(
     service_environment: dict[str, str], tmp_path: Path
 ) -> None:

@@ -64,9 +64,11 @@ def explore(factory: Callable[[], TopicMachine], *, examples: int) -> None:
             return
 
 
+@pytest.mark.nightly
 def test_one_installation_accounts_for_every_message(east: Installation) -> None:
     explore(lambda: TopicMachine(east), examples=5)
 
 
+@pytest.mark.nightly
 def test_replicating_installations_account_for_every_message(east: Installation, west: Installation) -> None:
     explore(lambda: ReplicatedTopicMachine(east, west), examples=2)

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.pulsar
 MESSAGES = 60
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(300)
 def test_each_subscription_type_copies_exactly_once_despite_aborts(live_node: LiveNode) -> None:
     source = make_topic("input", segments=1)

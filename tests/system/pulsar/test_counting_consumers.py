@@ -127,6 +127,7 @@ def test_consumers_pass_a_merge(live_node: LiveNode) -> None:
     application.check_events()
 
 
+@pytest.mark.nightly
 def test_default_client_receives_every_message_once_across_a_split(live_node: LiveNode) -> None:
     """Its early acknowledgements can move a key too soon, but lose nothing without an abort or a crash."""
     with start(live_node, segments=2, io_threads=None) as application:

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.pulsar
 MESSAGES = 1_000
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("segments", "consumers"), [(2, 1), (1, 2)])
 def test_every_message_is_committed_once_and_in_order_despite_aborts(
     live_node: LiveNode, segments: int, consumers: int

@@ -34,6 +34,7 @@ def test_days_are_utc_and_expire(session: SparkSession, tmp_path: Path) -> None:
     assert pq.read_table(tmp_path / f"day={DAY}")["minute_ms"].to_pylist() == [START_MS]
 
 
+@pytest.mark.nightly
 @pytest.mark.spark
 def test_days_follow_the_utc_offset(session: SparkSession, tmp_path: Path) -> None:
     rows = pa.Table.from_pylist([minute(TOPIC, 0, number, 1.0) for number in (-331, -330, 0)], schema=SCHEMA)
@@ -101,6 +102,7 @@ def test_day_is_incomplete_until_the_reporter_has_moved_its_files(tmp_path: Path
     assert (found.readable, found.unreadable) == ((waiting,), ())
 
 
+@pytest.mark.nightly
 @pytest.mark.spark
 def test_unreadable_files_are_skipped_and_listed(session: SparkSession, tmp_path: Path) -> None:
     record(tmp_path, [minute(TOPIC, 0, 0, 1.0)])
@@ -128,6 +130,7 @@ def test_unreadable_files_are_skipped_and_listed(session: SparkSession, tmp_path
     assert again == row
 
 
+@pytest.mark.nightly
 @pytest.mark.spark
 def test_deduplication_prefers_longest_observation_then_highest_rate(
     session: SparkSession, tmp_path: Path

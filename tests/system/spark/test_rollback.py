@@ -31,6 +31,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.nightly
 def test_connector_reports_lost_messages(live_node: LiveNode, tmp_path: Path) -> None:
     options = {
         "url": live_node.url,

@@ -195,7 +195,7 @@ def test_any_frame_is_decoded_or_rejected(frame: bytes) -> None:
         assert type(frames.decode_frame(frame)[0]) in commands.COMMAND_NUMBERS
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=600)
 @given(damaged(ENTRIES))
 def test_any_entry_is_rejected_or_can_be_delivered(entry: bytes) -> None:

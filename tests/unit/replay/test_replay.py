@@ -75,7 +75,7 @@ def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
     ],
     ids=lambda each: each.name,
 )
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_skipping_idle_evaluations_does_not_change_outcome(profile: str, spread: KeyDistribution) -> None:
     config = replace(SHORT, points=16, scale_rate=120_000, max_segments=16)
     busy = load_named("elb_request_count_8c0756", config)
@@ -134,7 +134,7 @@ def test_recommended_converges_faster_than_pip_483_after_load_step() -> None:
     assert pip_483.converged_after_step_seconds >= 14 * 60
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("profile", ["pip-483", "pulsar-5.0", "recommended"])
 @pytest.mark.parametrize("segments", [1, 4, 8])
 @pytest.mark.parametrize("period_seconds", [240, 3_600])
@@ -167,7 +167,7 @@ def test_square_wave_around_threshold_does_not_flap(profile: str, minutes: int, 
         assert result.actions <= 4, phase
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "trace", [pytest.param("elb_request_count_8c0756", marks=pytest.mark.nightly), "nyc_taxi"]
 )
@@ -354,7 +354,7 @@ def test_table_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:
         assert word in printed
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_command_writes_json_and_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     policy, picture = tmp_path / "policy.json", tmp_path / "picture.png"
     policy.write_text('{"maxSegments": 12}')

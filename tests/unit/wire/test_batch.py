@@ -60,7 +60,7 @@ def test_columns_encode_like_records(pairs: list[tuple[str, bytes]], codec: Code
     assert batch == encode_batch(records, published_at_ms=7, codec=codec)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS)
 def test_each_bucket_decodes_independently(records: list[Record], codec: Codec, starts: list[int]) -> None:
     batch = encode_batch(records, published_at_ms=7, codec=codec, bucket_starts=starts)
@@ -75,7 +75,7 @@ def test_each_bucket_decodes_independently(records: list[Record], codec: Codec, 
         assert list(zip(*decode_block(header, index, batch[begin:end]), strict=True)) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(record_lists(), BUCKET_STARTS)
 def test_header_decodes_without_body(records: list[Record], starts: list[int]) -> None:
     batch = encode_batch(records, published_at_ms=99, bucket_starts=starts)

@@ -128,7 +128,7 @@ def receive_remainder(client: RawClient, topic: TopicRecord) -> commands.Deliver
     return delivery
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("reconnects", [False, True])
 def test_replicated_subscription_gets_the_remainder_of_an_entry(
     live_node: LiveNode, topic: TopicRecord, reconnects: bool
@@ -185,6 +185,7 @@ def test_seek_past_an_entry_never_skips_the_rest_of_a_batch(client: RawClient, t
     assert describe(receive(client, 1)) == [(5, [])]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("version", "kind"), [(GO, SubType.SHARED), *((name, SubType.KEY_SHARED) for name in GO_NAMES)]
 )
@@ -204,6 +205,7 @@ def test_ids_that_would_skip_or_repeat_are_refused(
         assert "Go client" in client.request(command, commands.Error).message
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_expired", [False, True])
 def test_sought_position_serves_its_reader_once_on_any_connection(
     live_node: LiveNode, client: RawClient, topic: TopicRecord, has_expired: bool

@@ -159,6 +159,7 @@ def test_consumer_finishes_a_batch_that_another_client_began(
     wait_until_drained(admin, topic)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("replicated", "first", "again"), [(False, range(10), range(6, 10)), (True, range(3, 10), range(3, 10))]
 )
@@ -220,6 +221,7 @@ def test_consumers_share_the_messages(client: Any, admin: Admin, topic: TopicRec
     wait_until_drained(admin, topic)
 
 
+@pytest.mark.nightly
 def test_reader_is_refused_the_id_of_a_remainder(client: Any, admin: Admin) -> None:
     topic = make_topic(segments=1)
     admin.create_subscription(topic.name, "s", replicated=True)
@@ -273,6 +275,7 @@ def test_reader_starts_at_any_id_and_knows_the_end(client: Any, topic: TopicReco
     assert subscribe(client, topic).get_last_message_id() == messages[-1].message_id()
 
 
+@pytest.mark.nightly
 def test_sought_message_does_not_block_its_key_in_a_busy_consumer(client: Any) -> None:
     """The client drops the message with the sought id, and does not acknowledge it."""
     topic, received = make_topic(segments=1), list[int]()
@@ -341,6 +344,7 @@ def test_consumer_sees_only_committed_transactions(client: Any, admin: Admin, to
     wait_until_drained(admin, topic)
 
 
+@pytest.mark.nightly
 def test_pattern_consumer_reads_matching_topics_and_unsubscribes(client: Any, admin: Admin) -> None:
     topics = [make_topic(name) for name in ("orders-a", "orders-b", "other")]
     for number, topic in enumerate(topics):
@@ -396,7 +400,7 @@ def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> Non
             take_from_all([consumer], 100)
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
 def test_skip_repeats_no_unacknowledged_message(client: Any, admin: Admin, kind: Any) -> None:
     topic = make_topic(segments=1)

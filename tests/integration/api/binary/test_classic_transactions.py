@@ -154,6 +154,7 @@ def test_next_consumer_waits_for_the_outcome(
     assert offsets(client.take_entries(1)) == [0 if aborts else 1]
 
 
+@pytest.mark.nightly
 def test_cumulative_acknowledgement_covers_earlier_segments_and_part_of_a_batch(
     client: Client, topic: TopicRecord, admin: Admin
 ) -> None:

@@ -82,7 +82,7 @@ def test_bad_frame_closes_only_its_connection(live_node: LiveNode, data: bytes) 
     assert " ERROR " not in live_node.process.log.tail(1_000)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_client_that_does_not_read_is_disconnected(live_node: LiveNode) -> None:
     schema = Schema(SchemaType.STRING, bytes(250_000))
     registry.register_schema(topic=make_topic("orders").name, schema=schema, role="admin")
@@ -165,7 +165,7 @@ def test_tls_and_anonymous_role(processes: ProcessFactory, tmp_path: Path) -> No
     assert (denied.error, "guest" in denied.message) == (ServerError.AUTHORIZATION, True)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_node_that_answers_connect_too_late_lets_the_client_retry(processes: ProcessFactory) -> None:
     """After an error in reply to CONNECT, the Java client would fail all its pending sends."""
     node = processes.node(SCALABLE_SOCKET_HELLO_SECONDS="5")

@@ -33,7 +33,7 @@ def test_client_that_answers_pings_keeps_its_place(live_node):
         send(holder, single_entry(b"still here"))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_kind_of_client_replaces_its_silent_connection(live_node):
     """They run side by side, because each waits five seconds for the answer to a ping."""
     topic, url = make_topic("orders", segments=1), live_node.binary_url
@@ -67,7 +67,7 @@ def test_each_kind_of_client_replaces_its_silent_connection(live_node):
             client.read_to_end()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_deduplicated_producer_replaces_its_silent_connection_to_another_node(live_node, processes, admin):
     topic, other_node = make_topic("orders", segments=1), processes.node()
     admin.set_deduplication("public/default", True)

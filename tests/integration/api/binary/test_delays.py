@@ -152,6 +152,7 @@ def test_due_message_waits_while_another_consumer_has_its_key(
     assert sorted(early + process(consumers, len(delayed) - len(early))) == delayed
 
 
+@pytest.mark.nightly
 def test_sdk_consumer_that_takes_over_gets_delayed_messages_before_their_descendants(
     client: Any, live_node: LiveNode, topic: TopicRecord
 ) -> None:
@@ -241,6 +242,7 @@ def test_delayed_messages_survive_a_killed_node(processes: ProcessFactory) -> No
         assert process([subscribe(client, topic, consumer_name="c")], len(delayed)) == delayed
 
 
+@pytest.mark.nightly
 def test_clearing_the_backlog_drops_only_the_earlier_delayed_messages(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:

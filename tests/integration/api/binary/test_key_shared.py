@@ -42,6 +42,7 @@ def topic(live_node: LiveNode) -> TopicRecord:
     return make_topic(segments=1)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("batch_messages", [1, 100])
 def test_joins_and_leaves_share_a_backlog_and_repeat_nothing(
     client: Any, topic: TopicRecord, batch_messages: int
@@ -97,6 +98,7 @@ def test_stuck_key_blocks_only_itself_across_a_join_and_a_split(
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("exclusive", [False, True])
 def test_skip_of_a_stuck_message_repeats_no_other_key(
     client: Any, admin: Admin, topic: TopicRecord, exclusive: bool
@@ -113,6 +115,7 @@ def test_skip_of_a_stuck_message_repeats_no_other_key(
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("offset", [0, 1])
 def test_skip_repeats_no_other_message_of_its_key(
     client: Any, admin: Admin, topic: TopicRecord, offset: int
@@ -241,6 +244,7 @@ def test_dropped_messages_keep_their_keys_until_they_are_acknowledged(
     assert sorted(done) == [*range(KEYS, 2 * KEYS), *range(100, 120)]
 
 
+@pytest.mark.nightly
 def test_rejected_message_of_a_moved_key_goes_to_the_new_owner(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -252,6 +256,7 @@ def test_rejected_message_of_a_moved_key_goes_to_the_new_owner(
     wait_for_backlog(admin, topic, 0)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("keys", [0, KEYS])
 def test_held_messages_return_when_their_consumer_leaves(
     client: Any, admin: Admin, topic: TopicRecord, keys: int
@@ -291,6 +296,7 @@ def test_other_keys_run_while_a_pending_backlog_clears(client: Any, admin: Admin
     assert {each % KEYS for each in done[-100:]} == {0}
 
 
+@pytest.mark.nightly
 def test_skipped_message_of_a_finished_segment_is_not_sent_again(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -335,6 +341,7 @@ def test_replicas_with_one_name_take_over_their_registrations_after_a_failover(
         assert sorted(process(consumers, KEYS)) == list(range(KEYS))
 
 
+@pytest.mark.nightly
 def test_seek_moves_the_ranges_of_all_consumers(client: Any, admin: Admin, topic: TopicRecord) -> None:
     consumers = [subscribe(client, topic) for _ in range(2)]
     wait_until_shared(admin, topic)
@@ -351,6 +358,7 @@ def test_consumer_that_acknowledges_nothing_receives_everything(client: Any, top
     assert numbers(receive(subscribe(client, topic, receiver_queue_size=100), 1_500)) == list(range(1_500))
 
 
+@pytest.mark.nightly
 def test_failover_consumer_gets_what_divided_cursors_have_left(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
@@ -381,6 +389,7 @@ def test_second_consumer_of_an_exclusive_subscription_stands_by(
     assert process([standby], 10) == list(range(1, 20, 2))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("batch_messages", [1, 5])
 def test_encrypted_messages_are_shared_unless_they_are_batched(
     client: Any, admin: Admin, topic: TopicRecord, tmp_path: Path, batch_messages: int

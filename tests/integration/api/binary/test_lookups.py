@@ -109,6 +109,7 @@ def test_only_a_new_client_creates_a_deleted_topic(live_node: LiveNode, admin: A
         assert v5.request(WATCH, commands.ScalableTopicUpdate).dag.segments
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("name", "request_id"), [("other", 9), ("fixed", 1), ("fixed", 2**61)])
 def test_reconnected_consumer_is_told_from_a_restarted_one(
     live_node: LiveNode, admin: Admin, name: str, request_id: int

@@ -46,6 +46,7 @@ def start(client: V5Client) -> commands.Deliver:
     return client.take(commands.Deliver)
 
 
+@pytest.mark.nightly
 def test_v5_consumer_that_holds_up_a_split_is_told_and_keeps_its_keys(node: LiveNode) -> None:
     topic = make_stream(3)
     split(topic, 0)
@@ -76,6 +77,7 @@ def test_v5_consumer_that_reconnects_during_a_division_keeps_its_keys(live_node:
             assert other.wait_for_segments(1) == [0]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("has_received", [False, True])
 def test_v5_consumer_that_opens_a_moving_segment_gets_only_what_it_had_received(
     live_node: LiveNode, admin: Admin, has_received: bool
@@ -98,6 +100,7 @@ def test_v5_consumer_that_opens_a_moving_segment_gets_only_what_it_had_received(
         assert not first.list_received(commands.Deliver)
 
 
+@pytest.mark.nightly
 def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node: LiveNode) -> None:
     topic = make_stream(1)
     with V5Client(node.binary_url, topic) as first, V5Client(node.binary_url, topic, "b") as second:
@@ -122,6 +125,7 @@ def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node
         wait_until(lambda: len(list_members(node, topic)) == 2, "the return of the first consumer")
 
 
+@pytest.mark.nightly
 def test_v5_consumer_whose_last_acknowledgement_was_lost_gets_one_entry_again(live_node: LiveNode) -> None:
     topic = make_stream(1)
     publish(topic, 1)

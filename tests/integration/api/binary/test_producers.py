@@ -152,6 +152,7 @@ def test_unnamed_producer_drops_only_what_it_sends_again(live_node: LiveNode, to
     assert read_all(topic) == list("abcde")
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("enabled", "last_id", "stored"), [(True, 7, "ac"), (False, -1, "abbc")])
 def test_policy_deduplicates_named_producers(
     client: RawClient, admin: Admin, topic: TopicRecord, enabled: bool, last_id: int, stored: str
@@ -260,6 +261,7 @@ def test_bad_entry_fails_only_its_send(
     assert read_all(topic) == ["a", "b"]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("version", [GO, ONLY_A_VERSION])
 def test_other_clients_are_fenced_after_a_bad_entry(
     live_node: LiveNode, topic: TopicRecord, version: str
@@ -275,6 +277,7 @@ def test_other_clients_are_fenced_after_a_bad_entry(
     assert read_all(topic) == []
 
 
+@pytest.mark.nightly
 def test_paused_producer_gets_its_lost_receipts_before_it_waits(
     live_node: LiveNode, client: RawClient, admin: Admin, topic: TopicRecord
 ) -> None:

@@ -3,6 +3,7 @@
 from contextlib import closing
 
 import pulsar
+import pytest
 
 from scalable.client import Admin, CheckpointConsumer, Producer, QueueConsumer, StreamConsumer
 from scalable.services.access.authorization import mint_token
@@ -17,6 +18,7 @@ CLASSIC_TYPES = ("Exclusive", "Shared", "KeyShared")
 ROLES = (*SDK_CONSUMERS, *CLASSIC_TYPES, "reader")
 
 
+@pytest.mark.nightly
 def test_consumers_are_recorded_once_they_receive_a_message(live_node: LiveNode) -> None:
     topic, url = make_topic(segments=1), live_node.url
     timeout_ms = int(TIMEOUT_SECONDS * 1000)

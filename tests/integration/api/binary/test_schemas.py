@@ -46,7 +46,7 @@ def subscribe(schema: commands.Schema, *, durable: bool = True) -> commands.Subs
     )
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [SchemaType.AVRO, SchemaType.JSON, SchemaType.KEY_VALUE])
 def test_consumer_may_widen_a_field_but_a_producer_may_not(
     client: RawClient, admin: Admin, kind: SchemaType

@@ -95,7 +95,7 @@ def test_consumers_that_start_together_all_join(client: Any, topic: TopicRecord)
                 consumer.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_delay_outlasts_the_changes(client: Any, topic: TopicRecord) -> None:
     producer, due_ms = client.create_producer(name_of(topic)), int(time.time() * 1_000) + 2_000
     producer.send(b"0", partition_key="k", deliver_at=due_ms)
@@ -108,6 +108,7 @@ def test_delay_outlasts_the_changes(client: Any, topic: TopicRecord) -> None:
         consumer.close()
 
 
+@pytest.mark.nightly
 def test_key_ranges_become_one_queue(client: Any, admin: Admin, topic: TopicRecord) -> None:
     send(client, topic, range(26), batch_messages=26)
     record = create_subscription(name=topic.name, subscription="a/b", kind=SubscriptionType.STREAM)

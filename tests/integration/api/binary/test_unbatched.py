@@ -84,6 +84,7 @@ def test_each_message_has_its_receipts_id_and_is_acknowledged_alone(
     assert ids_of(receive(subscribe(client, topic, kind), COUNT // 2)) == ids[1::2]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Type.Shared, Type.KeyShared])
 def test_negative_acknowledgement_repeats_no_neighbour(
@@ -106,6 +107,7 @@ def test_consumer_without_a_queue_receives_every_message(
     assert ids_of([consumer.receive() for _ in range(10)]) == ids[:10]
 
 
+@pytest.mark.nightly
 def test_cumulative_acknowledgement_ends_at_its_message(
     client: Any, admin: Admin, topic: TopicRecord, ids: list[Id]
 ) -> None:
@@ -116,8 +118,7 @@ def test_cumulative_acknowledgement_ends_at_its_message(
         wait_for_backlog(admin, topic, COUNT - 1 - number)
 
 
-@pytest.mark.sweep(rest="nightly")
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", TYPES)
 def test_seek_starts_at_its_message(client: Any, topic: TopicRecord, ids: list[Id], kind: Any) -> None:
     consumer = subscribe(client, topic, kind, start_message_id_inclusive=True)
@@ -157,6 +158,7 @@ def test_messages_keep_their_order_and_times_across_segments(client: Any, raw: R
     assert [each.publish_timestamp() for each in messages] == times_ms
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("has_policy", [False, True])
 def test_resend_from_the_middle_of_a_batch_stores_nothing_twice(
     raw: RawClient, admin: Admin, topic: TopicRecord, has_policy: bool

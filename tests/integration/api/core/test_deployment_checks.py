@@ -32,7 +32,7 @@ def check_deployment(**environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
     files = {name: tmp_path / name for name in ("SCALABLE_SECRET_KEY", "SCALABLE_TOKEN_SECRET")}
     for file in files.values():

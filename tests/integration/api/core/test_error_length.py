@@ -61,7 +61,7 @@ def assert_short(rest: Rest, method: str, path: str, body: object, **headers: st
     assert len(response.content) < MAX_BYTES, response.content[:1_000]
 
 
-@pytest.mark.sweep
+@pytest.mark.nightly
 @pytest.mark.parametrize("case", CASES)
 def test_topic_endpoint_errors_are_short(rest: Rest, orders: Orders, case: str) -> None:
     method, path, body = CASES[case]

@@ -188,6 +188,7 @@ def test_clients_can_have_slashes_in_their_names(live_node: LiveNode) -> None:
             StreamConsumer(url, "orders-a_queue-DLQ", "a/stream", token("other"))
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "path",
     ["topics/public/%ff", "topics/public/a%2fb", "lookup/public/default/%C3%28", "queue/a/b/c%2Fd/s"],

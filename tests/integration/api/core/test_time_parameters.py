@@ -88,6 +88,7 @@ def test_out_of_range_time_is_invalid(name: str) -> None:
             read(name, value)
 
 
+@pytest.mark.nightly
 async def test_server_validates_subscription_start_time(live_node: LiveNode) -> None:
     await run_sync(make_topic, "orders", segments=1)
     for kind in ("STREAM", "CHECKPOINT"):

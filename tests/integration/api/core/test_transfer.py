@@ -27,6 +27,7 @@ def announce(node, role, size_bytes):
         connection.close()
 
 
+@pytest.mark.nightly
 def test_refusal_does_not_wait_for_the_body(processes):
     node = processes.node(SCALABLE_REQUEST_BODY_SECONDS="1")
     rest(node, "PUT", TOPIC)

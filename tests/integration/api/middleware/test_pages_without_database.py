@@ -34,6 +34,7 @@ def locked_sessions(transactional_db: None) -> Iterator[None]:
                 cursor.execute("RESET lock_timeout")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("path", PAGES)
 def test_pages_return_503_without_database(locked_sessions: None, path: str) -> None:
     client = Client(raise_request_exception=False)

@@ -74,6 +74,7 @@ def bodies(**headers: str) -> dict[str, RawRequest]:
     }
 
 
+@pytest.mark.nightly
 def test_incomplete_headers_time_out(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT, SCALABLE_KEEP_ALIVE_SECONDS=SHORT)
     results = asyncio.run(send_all_raw(node, HEADS))
@@ -127,6 +128,7 @@ def cookie_name(node: LiveNode) -> str:
     return f"scalable_session_{node.url.rpartition(':')[2]}"
 
 
+@pytest.mark.nightly
 def test_unauthenticated_request_is_rejected_before_its_body(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT, SCALABLE_REQUEST_BODY_SECONDS=LONG)
     credentials = {

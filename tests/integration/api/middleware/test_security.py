@@ -12,7 +12,7 @@ from tools.sandbox import LiveNode
 pytestmark = pytest.mark.core
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("query", ["q=%00", "role__exact=%00", "%00=1", "actor=a&actor=%00", "o=%00"])
 @pytest.mark.parametrize(
     "page", ["scalable/auditevent", "scalable/servicetoken", "scalable/grant", "auth/user"]

@@ -70,6 +70,7 @@ def test_invalid_tokens_are_throttled(db: None, low_rate_limit: None) -> None:
     assert Rest(token="guess again").error("GET", NAMESPACE) == (429, "too_many_requests")
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("behind", "statuses"), [("false", [401, 429, 429]), ("true", [401, 401, 429])])
 def test_forwarded_address_is_trusted_only_behind_proxy(
     processes: ProcessFactory, behind: str, statuses: list[int]

@@ -72,7 +72,7 @@ def test_invalid_requests_change_nothing(
     assert rest.json(TOKENS) == {"tokens": [], "nextOffset": None, "total": 0}
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "role", ["user:ada", "a.b", "50%", "é ü", "日本", "0000-7fff-1", "<b>", "a?b=c", "permissions", "x" * 255]
 )

@@ -148,6 +148,7 @@ def test_unread_backlog_is_a_problem_until_it_is_consumed(
     assert [ended["id"] for ended in rest.json(f"{PROBLEMS}/history")["problems"]] == [problem["id"]]
 
 
+@pytest.mark.nightly
 def test_rewind_keeps_the_lag(rest: Rest, cluster: Cluster) -> None:
     cluster.poll(50, 0)
     (problem,) = cluster.diagnose()
@@ -158,6 +159,7 @@ def test_rewind_keeps_the_lag(rest: Rest, cluster: Cluster) -> None:
     assert cluster.diagnose() == [problem]
 
 
+@pytest.mark.nightly
 def test_one_acknowledgement_is_no_recovery(cluster: Cluster, announced: Announced) -> None:
     cluster.poll(50, 10)
     (problem,) = cluster.diagnose()
@@ -174,6 +176,7 @@ def test_one_acknowledgement_is_no_recovery(cluster: Cluster, announced: Announc
     assert not cluster.diagnose()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("policy", "effect"),
     [("producer_request_hold", "producers are rejected"), ("consumer_backlog_eviction", "to be dropped")],
@@ -204,6 +207,7 @@ def test_full_backlog_quota_is_critical_until_there_is_room(
     assert not list_quota_problems()
 
 
+@pytest.mark.nightly
 def test_quota_by_age_is_critical_while_it_rejects_producers(cluster: Cluster) -> None:
     cluster.backlogs["orders"]["audit"] = 1
     cluster.quotas = {"message_age": {"limitTime": 3_600, "policy": "producer_exception"}}
@@ -225,6 +229,7 @@ def test_quota_by_age_is_critical_while_it_rejects_producers(cluster: Cluster) -
     assert "backlog_age" not in cluster.causes()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("policy", "age_seconds"), [("consumer_backlog_eviction", 100), ("producer_exception", -1)]
 )
@@ -245,6 +250,7 @@ def test_topics_are_found_by_their_names_in_pulsar(rest: Rest, cluster: Cluster)
     assert rest.json("/admin/v2/scalable-subscriptions?search=billing of acme/shop/orders")["total"] == 1
 
 
+@pytest.mark.nightly
 def test_age_from_the_broker_is_judged_by_the_thresholds(rest: Rest, cluster: Cluster) -> None:
     cluster.age_seconds = 7_200
     cluster.poll(20, 0)
@@ -313,6 +319,7 @@ def test_dead_letters_are_a_problem_until_a_subscription_has_handled_them(
     assert not cluster.diagnose()
 
 
+@pytest.mark.nightly
 def test_outage_is_one_problem_and_ends_no_other(rest: Rest, cluster: Cluster, announced: Announced) -> None:
     cluster.backlogs["idle"] = {}
     cluster.poll(50, 0)
@@ -343,6 +350,7 @@ def test_outage_is_one_problem_and_ends_no_other(rest: Rest, cluster: Cluster, a
     assert announced() == [("started", lag["id"]), ("started", outage["id"]), ("ended", outage["id"])]
 
 
+@pytest.mark.nightly
 def test_cluster_at_its_limit_or_overrun_is_a_problem(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

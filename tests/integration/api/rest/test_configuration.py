@@ -273,6 +273,7 @@ TRAPS = {
 }
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("is_ordered", [True, False], ids=["safe", "control"])
 @pytest.mark.parametrize("trap", TRAPS)
 def test_killed_apply_deletes_nothing_that_the_final_state_keeps(

@@ -137,6 +137,7 @@ def subscription_row(rest: Rest) -> tuple[str, bool]:
     return row["status"], row["lagging"]
 
 
+@pytest.mark.nightly
 def test_job_lags_only_after_two_intervals_or_when_it_stops(rest: Rest) -> None:
     fill(rest, ORDERS, 5)
     hold = {"incarnation": Topic.objects.get(name="orders").pk, "positions": {}, "engine": "spark"}
@@ -233,6 +234,7 @@ def test_subscription_has_its_own_lag_threshold(rest: Rest, announced: Announced
     assert list_lagging() == ["export"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("limit", "text"),
     [
@@ -390,6 +392,7 @@ def test_dead_letters_count_until_a_subscription_has_handled_them(rest: Rest) ->
     assert diagnose(rest) == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("ending", ["redrive", "acknowledge"])
 def test_skipped_dead_letters_count_until_they_are_handled(rest: Rest, ending: str) -> None:
     letters, query = f"{NAMESPACE}/shared-DLQ", f"?deadLetterTopic={PATH}/shared-DLQ"
@@ -628,6 +631,7 @@ def test_starting_service_is_no_problem_until_its_time_is_up(rest: Rest) -> None
     assert causes(rest) == ["spark"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("survivor", ["node", "beat", None])
 def test_dead_service_is_starting_only_after_a_full_stop(rest: Rest, survivor: str | None) -> None:
     def start_node(url: str) -> None:

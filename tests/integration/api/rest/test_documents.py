@@ -116,6 +116,7 @@ def draw_document(draw: st.DrawFn, *, is_full: bool) -> Json:
     return document(**draw_scope("namespace"), topics={"1.10": topic})
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("is_full", [True, False], ids=["every setting", "some settings"])
 @settings(max_examples=3, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data())

@@ -103,7 +103,7 @@ PATHS: list[ErrorCase] = [
 ]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("method", "path", "body", "status", "code"), PATHS)
 def test_errors_without_a_topic(
     rest: Rest, method: str, path: str, body: object, status: int, code: str
@@ -272,7 +272,7 @@ ON_A_TOPIC: list[ErrorCase] = [
 ]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("method", "path", "body", "status", "code"), ON_A_TOPIC)
 def test_errors_on_an_existing_topic(
     rest: Rest, orders: Orders, method: str, path: str, body: object, status: int, code: str

@@ -244,6 +244,7 @@ class Scenario:
         return int(self.rest.json(action.path.rpartition("/")[0])["msgBacklog"])
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_harmless_action_deletes_nothing(rest: Rest, settings: Any, seed: int) -> None:
     settings.SCALABLE_RETENTION_SECONDS = 25 * HOUR

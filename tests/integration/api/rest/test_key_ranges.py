@@ -113,6 +113,7 @@ def test_silent_consumer_is_not_declared_stuck(rest: Rest) -> None:
     assert "If it is filling a batch or just slow, raise the lag threshold." in problems
 
 
+@pytest.mark.nightly
 def test_consumer_that_holds_up_a_split_is_advised_to_acknowledge_sooner(rest: Rest) -> None:
     start(rest)
     diagnose(rest, at_seconds=0)
@@ -122,6 +123,7 @@ def test_consumer_that_holds_up_a_split_is_advised_to_acknowledge_sooner(rest: R
     assert "also when receive times out" in str(rest.json("/admin/v2/scalable-problems?kind=lag"))
 
 
+@pytest.mark.nightly
 def test_message_is_not_stuck_while_its_consumer_reads_another_backlog(rest: Rest) -> None:
     group = start(rest)
     (other,) = (key for key in group.divide(0, [HALF]) if not key.has_hash(message_hash(KEYS[0], 0)))
@@ -133,12 +135,14 @@ def test_message_is_not_stuck_while_its_consumer_reads_another_backlog(rest: Res
     assert diagnose(rest, at_seconds=180)["cause"] == "stuck_message"
 
 
+@pytest.mark.nightly
 def test_pause_in_a_moving_backlog_is_not_blamed_on_a_message(rest: Rest) -> None:
     diagnose_progress(rest, start(rest))
     assert diagnose(rest, at_seconds=100)["cause"] != "stuck_message"
     assert diagnose(rest, at_seconds=400)["cause"] == "stuck_message"
 
 
+@pytest.mark.nightly
 def test_disconnected_consumer_is_not_blamed_on_a_message(rest: Rest) -> None:
     group = start(rest)
     report_disconnected(leader=group.leader, consumers={group.subscription_id: ["a"]})
@@ -150,11 +154,13 @@ def test_disconnected_consumer_is_not_blamed_on_a_message(rest: Rest) -> None:
     assert diagnose(rest, at_seconds=400)["cause"] == "stuck_message"
 
 
+@pytest.mark.nightly
 def test_hot_key_is_identified_by_one_of_its_messages(rest: Rest) -> None:
     found = diagnose_progress(rest, start(rest, KEYS[:5] + ["secret"] * 30))
     assert (found["cause"], found["offset"]) == ("hot_key", 5)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("obstacle", ["exclusive", "sole_consumer", "range_limit"])
 def test_idle_consumers_are_explained(rest: Rest, obstacle: str) -> None:
     group = start(rest, exclusive=obstacle != "range_limit")
@@ -266,6 +272,7 @@ def test_blocked_key_has_no_clear_time_although_other_keys_are_acknowledged(rest
         SubscriptionStats.objects.update(failing_keys=0)  # The diagnosis alone is enough.
 
 
+@pytest.mark.nightly
 def test_many_failing_keys_are_a_cause_that_needs_no_consumers(
     rest: Rest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -340,6 +347,7 @@ def test_awaited_holder_is_named_and_released_once_its_messages_are_gone(rest: R
     assert AuditEvent.objects.filter(action="subscription.release_key", outcome="done").count() == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("name", "limit", "cause"),
     [("MAX_HELD_MESSAGES", 1, "held_limit"), ("MAX_LOOK_AHEAD", 3, "look_ahead_limit")],

@@ -113,6 +113,7 @@ def test_unknown_node_and_invalid_page_are_rejected(live_node: LiveNode) -> None
     assert plain_http.get(f"{live_node.url}{NODES}", trust_env=False, timeout=25).status_code == 401
 
 
+@pytest.mark.nightly
 async def test_paused_leader_steps_down(processes: ProcessFactory, topic: TopicRecord) -> None:
     """The session is idle, so the node must detect the lost lease itself."""
     first, second = processes.node(**LONG_GRACE), processes.node(**LONG_GRACE)

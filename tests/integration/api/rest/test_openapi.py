@@ -180,6 +180,7 @@ def test_every_list_with_a_limit_takes_an_offset() -> None:
         assert "offset" in parameters or "limit" not in parameters, path
 
 
+@pytest.mark.nightly
 def test_concurrent_first_requests_get_the_same_schema() -> None:
     expected = openapi_schema()
     openapi_schema.cache_clear()

@@ -81,6 +81,7 @@ def test_wait_completes_without_pubsub(processes: ProcessFactory) -> None:
         assert response.status_code == 204
 
 
+@pytest.mark.nightly
 def test_wait_timeout_returns_202(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="0.5")  # No worker runs.
     with http_client(node) as client:

@@ -59,6 +59,7 @@ def list_resources(rest: Rest, query: str = "") -> set[str]:
     return {entry["resource"] for entry in list_ended(rest, query)}
 
 
+@pytest.mark.nightly
 def test_each_cause_and_severity_has_a_period_of_its_own(rest: Rest, runs: Runs) -> None:
     runs.find(finding(ORDERS), at_seconds=0)
     runs.find(finding(ORDERS, summary="It lags more."), at_seconds=500)
@@ -81,6 +82,7 @@ def test_each_cause_and_severity_has_a_period_of_its_own(rest: Rest, runs: Runs)
     assert list_ended(rest, "windowSeconds=900") == []
 
 
+@pytest.mark.nightly
 def test_flapping_problem_extends_one_entry(rest: Rest, runs: Runs) -> None:
     for start_seconds in (0, 100, 200, 900):
         runs.find(finding(ORDERS), at_seconds=start_seconds)
@@ -97,6 +99,7 @@ def test_problem_that_never_opened_leaves_no_trace(rest: Rest, runs: Runs) -> No
     assert not EndedProblem.objects.exists()
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ["capacity", "quota"], ids=["current", "stored by 0.5"])
 def test_roles_see_only_the_past_of_what_they_can_read_now(rest: Rest, runs: Runs, kind: str) -> None:
     outlook: dict[str, Any] = {"kind": "capacity", "subject": "outlook/storage"}

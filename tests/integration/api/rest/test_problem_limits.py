@@ -107,6 +107,7 @@ def test_pages_have_every_problem_once(rest: Rest, runs: Runs) -> None:
     assert len(set(listed)) == 21
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("text", ["BILL", "hot key", "topic://public/default/ord lag: hot", "g_1", "%25"])
 def test_search_applies_before_the_limit(rest: Rest, runs: Runs, text: str) -> None:
     wanted = finding(ORDERS, "hot_key", subject="billing_1%")

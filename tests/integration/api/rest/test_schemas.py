@@ -105,7 +105,7 @@ def test_stricter_rules_apply_only_to_registering_a_new_version(rest: Rest) -> N
     assert [register(rest, avro(each)) for each in (old, new)] == [0, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_costly_comparison_is_refused(rest: Rest) -> None:
     def union(name: str) -> dict[str, Any]:
         return avro(json.dumps([{"type": "fixed", "name": f"{name}{n}", "size": 1} for n in range(5_000)]))

@@ -72,6 +72,7 @@ def test_problem_stays_visible_and_is_reported_when_its_silence_ends(rest: Rest,
     assert list_silenced(rest) == set()
 
 
+@pytest.mark.nightly
 def test_receiver_that_knows_a_problem_hears_of_its_end_or_is_reminded(rest: Rest, runs: Runs) -> None:
     runs.find(finding(ORDERS), finding(CARTS))
     silence_id = silence(rest, SHOP)
@@ -95,6 +96,7 @@ def test_receiver_that_knows_a_problem_hears_of_its_end_or_is_reminded(rest: Res
     ]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("covered", "during"), [(None, []), ("warning", [("escalated", ORDERS)])])
 def test_escalation_is_reported_once_when_no_silence_covers_it(
     rest: Rest, runs: Runs, covered: str | None, during: list[tuple[str, str]]

@@ -105,6 +105,7 @@ def set_limit(setting, value):
 # The rule's inputs
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("threshold", "steps"), [(30, 2), ("off", 2), ("5 min", 5)])
 def test_suggestion_rises_before_the_lag_threshold(busy, threshold, steps):
     set_limit("lagThreshold", threshold)
@@ -116,6 +117,7 @@ def test_suggestion_rises_before_the_lag_threshold(busy, threshold, steps):
     assert busy.diagnose() is None
 
 
+@pytest.mark.nightly
 def test_skip_on_a_hung_consumer_is_not_its_work(busy, rest):
     busy.measure(40, rate_in=10)
     rest.call("POST", f"{BILLING}/skip?count=5")
@@ -136,6 +138,7 @@ def test_seek_back_needs_consumers_only_if_the_replay_is_too_slow(busy, rest):
     assert busy.work(2, rate=20, rate_in=0) == (2, "catching_up")
 
 
+@pytest.mark.nightly
 def test_saturated_node_is_the_cause_and_needs_no_consumers(busy):
     topics = (BusyTopic(busy.incarnation, 0.9),)
     usage = NodeUsage(1, 500, 2, Rates(), is_saturated=True, database=None, topics=topics)
@@ -155,6 +158,7 @@ def test_saturated_node_is_the_cause_and_needs_no_consumers(busy):
     assert busy.work(1, rate=2)[1] == "falling_behind"
 
 
+@pytest.mark.nightly
 def test_problem_says_when_added_consumers_did_not_help(busy):
     count, _ = busy.work(4, rate=2)
     assert busy.diagnose()["fix"] == f"Add {count - 2} consumers."
@@ -226,6 +230,7 @@ def test_only_the_roles_of_a_subscription_set_its_limits(queue):
     assert queue.measure() == (0, "idle")
 
 
+@pytest.mark.nightly
 def test_subscription_scales_to_zero_and_wakes_for_a_message(queue):
     set_limit("minConsumers", 0)
     assert (queue.measure(), queue.live, queue.diagnose()) == ((0, "idle"), 0, None)
@@ -257,6 +262,7 @@ def test_delayed_message_wakes_a_subscription_when_it_is_due(queue):
     assert queue.measure(15) == (1, "waiting")
 
 
+@pytest.mark.nightly
 def test_message_behind_many_delayed_ones_wakes_a_subscription(queue):
     set_limit("minConsumers", 0)
     for hours in range(1, 111):
@@ -289,6 +295,7 @@ def window_in_an_hour(queue, **fields):
     return {"name": "sale", "startsAt": starts_at, "durationSeconds": 600, "minSegments": 1, **fields}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("path", [WINDOWS, "/admin/v2/namespaces/public/default/scalingWindows"])
 def test_window_starts_and_stops_the_consumers_of_an_idle_topic(queue, rest, path):
     set_limit("minConsumers", 0)

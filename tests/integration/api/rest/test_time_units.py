@@ -42,6 +42,7 @@ def test_delivery_time_in_seconds_stores_nothing(rest):
     assert rest.json(f"{ORDERS}/messages")["messages"] == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("consumer", [StreamConsumer, QueueConsumer])
 def test_consumer_does_not_start_at_a_time_in_seconds(live_node, rest, consumer):
     rest.call("PUT", ORDERS)

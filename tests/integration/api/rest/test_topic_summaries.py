@@ -54,7 +54,7 @@ def names(rest: Rest, query: str) -> list[str]:
     return [each["name"] for each in rest.json(f"{COLLECTION}?{query}")["topics"]]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("sort", SORTS)
 def test_pagination_is_consistent_for_every_sort(many: Rest, sort: str) -> None:
     all_names = names(many, f"sort={sort}&limit=1000")
@@ -110,7 +110,7 @@ def test_summary_query_count_is_constant(many: Rest) -> None:
     assert [statements(many, query) for query in queries] == before
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_name_list_query_count_is_constant(many: Rest) -> None:
     def cost() -> int:
         with CaptureQueriesContext(connection) as captured:

@@ -54,6 +54,7 @@ def pass_two_hours() -> None:
         cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '2 h'")
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ["stream", "divided", "queue"])
 def test_cleared_backlog_comes_back_across_splits(rest: Rest, topic: TopicRecord, kind: str) -> None:
     split(topic, 0)
@@ -87,6 +88,7 @@ def test_undo_repeats_the_jobs_behind_an_unfinished_one(topic: TopicRecord, acti
     assert backlog(topic) == {0: 8}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "divided", "queue"])
 @pytest.mark.parametrize("skip", ["skip?count=1", "skip?segmentId=0&offset=2"])
 def test_single_skip_is_undone_before_the_larger_move(
@@ -135,6 +137,7 @@ def test_only_the_previewed_move_is_undone(rest: Rest, topic: TopicRecord) -> No
     assert backlog(topic) == {0: 4}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "queue"])
 def test_clearing_says_what_retention_then_deletes(topic: TopicRecord, kind: str) -> None:
     subscribe(topic, **KINDS[kind])
@@ -183,6 +186,7 @@ def test_rewind_warns_only_if_requested_messages_are_gone(topic: TopicRecord, is
     assert rewind(0.5)["removedUntilMs"] is None
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("action", ["undo", "seek"])
 @pytest.mark.parametrize("kind", ["stream", "divided", "queue"])
 def test_replay_warns_if_it_fills_a_quota(topic: TopicRecord, kind: str, action: str) -> None:

@@ -69,6 +69,7 @@ def fail_second_batch(monkeypatch):
     monkeypatch.setattr(quotas, "admit", admit_all_but_one)
 
 
+@pytest.mark.nightly
 def test_every_file_is_stored_as_expected_or_refused(rest, subtests):
     for number, case in enumerate([*CASES, *generate_tables(seed=1, count=20)]):
         if "key_separator" in case.options:  # Only the CLI has this option.

@@ -79,6 +79,7 @@ async def test_payload_that_looks_like_a_ping_is_not_answered() -> None:
     socket.connection_lost(None)
 
 
+@pytest.mark.nightly
 async def test_only_frequent_pings_wait_for_a_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     socket, network = await opened()
     caller, now = fairness.current(), socket.loop.time()

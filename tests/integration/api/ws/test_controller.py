@@ -148,6 +148,7 @@ async def test_newer_connection_replaces_older(processes: ProcessFactory, topic:
         assert set((await owners(topic)).values()) == {"a"}
 
 
+@pytest.mark.nightly
 async def test_leave_reassigns_immediately(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node(**LONG_GRACE)
     async with member(node, "b") as b:
@@ -216,6 +217,7 @@ async def test_unregistered_leave_ends_only_disconnected_session(
         await assert_no_assignment(b, 0.5)
 
 
+@pytest.mark.nightly
 async def test_unregistered_leave_ends_session_with_matching_id(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
@@ -295,7 +297,7 @@ async def test_non_leader_redirects_to_leader(processes: ProcessFactory, topic: 
         assert await elsewhere.close_code() == 4421
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_failover_keeps_assignments_for_grace_period(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:

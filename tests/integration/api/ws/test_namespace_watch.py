@@ -156,7 +156,7 @@ async def test_any_node_serves_the_watch(processes: ProcessFactory) -> None:
         await other.until({name})
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_polling_recovers_lost_notification(live_node: LiveNode, settings: Settings) -> None:
     settings.SCALABLE_PUBSUB_ENABLED = False
     async with listing(live_node, SPACE) as watcher:

@@ -1,5 +1,7 @@
 """The socket that producers share."""
 
+import pytest
+
 from scalable.wire.frames import (
     CloseProducer,
     ErrorFrame,
@@ -23,6 +25,7 @@ async def expect_closed(peer: Peer) -> tuple[int, int, str]:
     return frame.producer_id, frame.close_code, non_null(frame.error)["code"]
 
 
+@pytest.mark.nightly
 async def test_error_closes_only_its_producer(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_PRODUCE_PERMITS="2", SCALABLE_MAX_SOCKETS_PER_ROLE="3")
     locked, free = [await run_sync(make_topic, name, segments=1) for name in ("locked", "free")]

@@ -108,7 +108,7 @@ async def first_frame(
         return frame
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", [None, STREAM, CHECKPOINT, QUEUE])
 async def test_stale_subscription_id_is_rejected(
     live_node: LiveNode, db: None, kind: SubscriptionType | None
@@ -125,6 +125,7 @@ async def test_stale_subscription_id_is_rejected(
     assert not await run_sync(registered)
 
 
+@pytest.mark.nightly
 async def test_current_or_absent_subscription_id_is_accepted(live_node: LiveNode, db: None) -> None:
     topic, present = await run_sync(create_all)
     for name, known in present.items():
@@ -135,7 +136,7 @@ async def test_current_or_absent_subscription_id_is_accepted(live_node: LiveNode
             assert frame.subscription_id == known.subscription_id
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_registration_without_id_creates_subscription_once(live_node: LiveNode, db: None) -> None:
     """A client that missed the response retries without an id."""
     topic, previous = await run_sync(create_all)

@@ -163,6 +163,7 @@ CONTROLLER_FRAMES: dict[str, Callable[[int], Frame]] = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("make", CONTROLLER_FRAMES.values(), ids=CONTROLLER_FRAMES.keys())
 async def test_stale_controller_session_ends(node: LiveNode, db: None, make: Callable[[int], Frame]) -> None:
     previous = await run_sync(create_topic)
@@ -183,6 +184,7 @@ ENDPOINTS = {
 }
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("path", ENDPOINTS.values(), ids=ENDPOINTS.keys())
 async def test_hello_with_old_incarnation_gets_topic_deleted(node: LiveNode, db: None, path: str) -> None:
     previous = await run_sync(create_topic)

@@ -286,6 +286,7 @@ async def test_watchers_joining_during_splits_converge(live_node: LiveNode) -> N
             await run_sync(split, NAME, segment_id)
 
 
+@pytest.mark.nightly
 async def test_revisions_are_monotonic(live_node: LiveNode) -> None:
     await run_sync(create, NAME, segments=4)
     async with watching(live_node, NAME) as watcher:

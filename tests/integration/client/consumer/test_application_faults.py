@@ -129,7 +129,7 @@ async def test_auto_commit_excludes_the_message_in_progress(
             assert (await new.receive(WAIT_SECONDS)).value == b"2"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "divided"])
 async def test_segments_share_the_byte_budget(live_node: LiveNode, admin: Admin, kind: str) -> None:
     admin.create_topic("large", initial_segments=4)

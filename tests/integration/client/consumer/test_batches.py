@@ -26,7 +26,7 @@ def publish(node: LiveNode, topic: str, *values: str) -> None:
             producer.submit("key", value)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", [StreamConsumer, QueueConsumer])
 def test_acknowledged_batches_are_not_redelivered(live_node: LiveNode, topic: str, kind: Any) -> None:
     publish(live_node, topic, *map(str, range(50)))
@@ -57,6 +57,7 @@ def test_undecodable_message_loses_no_neighbours(live_node: LiveNode, topic: str
         assert [message.value for message in consumer.receive_batch(9, TIMEOUT_SECONDS)] == [3]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("multi_topic", [False, True])
 def test_positions_exclude_an_undecodable_message_until_it_is_reported(
     live_node: LiveNode, admin: Admin, multi_topic: bool
@@ -84,6 +85,7 @@ def test_positions_exclude_an_undecodable_message_until_it_is_reported(
         consumer.receive(TIMEOUT_SECONDS)
 
 
+@pytest.mark.nightly
 def test_consumer_can_be_closed_in_the_middle_of_a_call(live_node: LiveNode, topic: str) -> None:
     """The serializer stands in for a signal handler."""
     publish(live_node, topic, "1", "2")

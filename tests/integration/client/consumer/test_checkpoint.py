@@ -146,7 +146,7 @@ async def closed_in_finally(consumer: AsyncCheckpointConsumer) -> AsyncIterator[
         await consumer.close()
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("block", ["with", "finally"])
 @pytest.mark.parametrize("error", [None, asyncio.CancelledError])
 async def test_only_a_clean_exit_hands_over_uncommitted_progress(
@@ -164,6 +164,7 @@ async def test_only_a_clean_exit_hands_over_uncommitted_progress(
         assert await values(successor, 1) == [7 if error is None else 4]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("receiver", ["finishes", "fails", "is another thread"])
 def test_blocking_close_hands_over_no_unfinished_message(
     live_node: LiveNode, admin: Admin, topic: str, receiver: str
@@ -181,6 +182,7 @@ def test_blocking_close_hands_over_no_unfinished_message(
         assert heir.receive(60).value == (b"1" if receiver == "finishes" else b"0")
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("receiver", "resumes_at"), [("cancelled", 6), ("committed", 7), ("returned", 7)])
 async def test_closing_from_another_task_skips_no_unfinished_message(
     live_node: LiveNode, topic: str, receiver: str, resumes_at: int
@@ -199,6 +201,7 @@ async def test_closing_from_another_task_skips_no_unfinished_message(
         assert await values(successor, 1) == [resumes_at]
 
 
+@pytest.mark.nightly
 async def test_segment_pruned_while_reading_is_reported_as_skipped(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
@@ -254,6 +257,7 @@ async def test_finished_segment_stays_finished_after_leader_failover(
         assert sum((await consumer.commit(saved)).positions.values()) == 20
 
 
+@pytest.mark.nightly
 async def test_expired_member_resumes_from_its_own_position(processes: ProcessFactory) -> None:
     topic = "topic://public/default/given-up"
     async with TcpProxy() as proxy:

@@ -35,6 +35,7 @@ async def checkpoint_after(node, topic, count):
         return consumer.checkpoint()
 
 
+@pytest.mark.nightly
 async def test_successor_starts_at_its_checkpoint_while_its_predecessor_is_a_member(live_node, admin, topic):
     admin.set_session_grace(topic, 4)
     await fill(live_node, topic, 0, 10)
@@ -61,6 +62,7 @@ async def test_running_group_accepts_only_the_checkpoint_that_it_started_from(li
             assert await values(first, 2) == [8, 9]
 
 
+@pytest.mark.nightly
 async def test_members_that_start_together_share_one_restore(live_node, topic):
     saved = await checkpoint_after(live_node, topic, 6)
     members = [member(live_node, topic, initial_position=saved) for _ in range(4)]
@@ -103,6 +105,7 @@ async def test_start_or_restore_before_deleted_messages_fails_every_time(live_no
             await consumer.restore(saved)
 
 
+@pytest.mark.nightly
 async def test_failed_start_does_not_hide_the_loss_from_a_start_without_a_checkpoint(live_node, topic):
     saved = await checkpoint_after(live_node, topic, 4)
     await trim_all_and_refill(live_node, topic)
@@ -130,6 +133,7 @@ async def test_group_does_not_pass_messages_that_were_deleted_after_its_commit(l
         await consumer.close()
 
 
+@pytest.mark.nightly
 async def test_group_learns_of_a_segment_that_was_pruned_while_it_had_no_members(live_node, topic):
     def prune():
         record = get_topic(name=TopicName.parse(topic))

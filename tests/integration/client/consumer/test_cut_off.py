@@ -31,7 +31,7 @@ KINDS: dict[str, Callable[[str, str, str], Any]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 async def test_buffer_is_withheld_after_a_takeover(live_node: LiveNode, admin: Admin, kind: str) -> None:
     topic, token = f"cut-off-{kind}", live_node.admin_token
     admin.create_topic(topic, properties={"name": topic})
@@ -47,7 +47,7 @@ async def test_buffer_is_withheld_after_a_takeover(live_node: LiveNode, admin: A
         proxy.unblock_except()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_blocking_consumer_learns_that_its_keys_are_lost(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -75,7 +75,7 @@ async def test_blocking_consumer_learns_that_its_keys_are_lost(
             await asyncio.to_thread(consumer.close)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_consumer_that_returns_in_time_repeats_nothing(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

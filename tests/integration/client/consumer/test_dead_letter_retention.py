@@ -42,6 +42,7 @@ def fail_with_pulsars_client(node, topic, is_stored):
 NO_ROOM_FOR_ORIGIN = {str(number): "" for number in range(MAX_PROPERTIES)}
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("fail", "properties"),
     [(fail_with_sdk, {}), (fail_with_sdk, NO_ROOM_FOR_ORIGIN), (fail_with_pulsars_client, {})],

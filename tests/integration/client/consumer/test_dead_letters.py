@@ -95,7 +95,7 @@ def test_custom_topic_gets_dead_letter_retention(processes: ProcessFactory) -> N
         assert admin.get_retention(failed)["retentionSeconds"] == 14 * 86_400
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_large_dead_letter_omits_origin_properties(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -239,6 +239,7 @@ async def test_only_the_bad_job_of_a_batch_is_dead_lettered(
             assert letter["properties"]["deliveries"] == str(limit)
 
 
+@pytest.mark.nightly
 async def test_abort_blames_only_a_message_that_was_alone(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -275,8 +276,7 @@ async def abort_fixed_batch(
     await transaction.abort()
 
 
-@pytest.mark.sweep(rest="nightly")
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("style", ["at-once", "one-by-one"])
 async def test_transaction_of_fixed_size_dead_letters_no_healthy_job(
     live_node: LiveNode, admin: Admin, topic: str, monkeypatch: pytest.MonkeyPatch, style: str
@@ -330,7 +330,7 @@ async def test_conflict_of_another_message_does_not_count_a_last_attempt(
         assert numbers(await take(consumer, 1)) == numbers([healthy])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_worker_needs_only_produce_and_consume(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 1)
     url, foreign = live_node.url, f"{topic}-taken-DLQ"

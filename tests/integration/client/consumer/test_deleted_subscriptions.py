@@ -208,6 +208,7 @@ async def test_new_consumer_recreates_subscription(
             await scenario.delete(KINDS, recreate=False)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("recreate", [False, True], ids=["deleted", "recreated"])
 async def test_multi_topic_consumer_drops_only_the_affected_topic(
     processes: ProcessFactory, recreate: bool

@@ -74,6 +74,7 @@ async def test_handover_waits_until_on_revoked_succeeds(live_node: LiveNode, top
     assert not any(each.is_lost for each in calls)
 
 
+@pytest.mark.nightly
 async def test_seek_and_abort_lose_keys_but_a_division_does_not(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

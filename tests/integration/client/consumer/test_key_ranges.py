@@ -63,7 +63,7 @@ async def test_sixteen_slow_consumers_share_a_backlog(
     assert admin.get_subscription(topic, "shared")["msgBacklog"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_stuck_key_blocks_only_itself_across_split_merge_and_join(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
@@ -178,6 +178,7 @@ async def test_consumer_gets_an_error_if_another_waits_for_its_idle_batch(
             await group.until(1)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("commits", [True, pytest.param(False, marks=pytest.mark.slow)])
 async def test_transaction_covers_held_messages(live_node: LiveNode, topic: str, commits: bool) -> None:
     await fill(live_node, topic, 0, 200, keys=40)
@@ -214,7 +215,7 @@ async def test_positions_from_before_a_division_stay_exact(live_node: LiveNode, 
         assert sorted(int(each.value) for each in await read(consumer, 70)) == list(range(30, 100))
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("commits", [True, False])
 @pytest.mark.parametrize("is_held_first", [True, False])
 async def test_transaction_spans_a_division(
@@ -243,6 +244,7 @@ async def test_transaction_spans_a_division(
     group.check(200)
 
 
+@pytest.mark.nightly
 async def test_exclusive_subscription_keeps_a_standby(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 20)
     async with (

@@ -73,7 +73,7 @@ async def test_messages_identify_their_topic(live_node: LiveNode, admin: Admin, 
         assert contents(await take(workers, 3)) == {("one", "a"), ("one", "b"), ("two", "c")}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_topics_are_added_and_removed_by_filter(live_node: LiveNode, admin: Admin, space: str) -> None:
     red = make(admin, space, "red", team="red")
     blue = make(admin, space, "blue", team="blue")
@@ -116,7 +116,7 @@ async def test_acks_are_routed_to_their_topic(live_node: LiveNode, admin: Admin,
             await workers.receive(timeout_seconds=0.5)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_cumulative_ack_spans_topics(live_node: LiveNode, admin: Admin, space: str) -> None:
     topics = [make(admin, space, name) for name in ("one", "two", "three")]
     for topic in topics:
@@ -140,6 +140,7 @@ async def test_cumulative_ack_spans_topics(live_node: LiveNode, admin: Admin, sp
             await consumer.receive(timeout_seconds=0.5)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("make_consumer", [stream, queue])
 async def test_ack_of_another_consumers_message_is_ignored(
@@ -166,7 +167,7 @@ def acknowledge_with_all_before(consumer: Any, message: Any) -> bool:
     return bool((consumer.acknowledge_cumulative if several else consumer.negative_acknowledge)(message))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_failed_topic_is_retried(live_node: LiveNode, admin: Admin, space: str) -> None:
     good, bad = make(admin, space, "good"), make(admin, space, "bad")
     admin.create_subscription(bad, "sub", kind="QUEUE")
@@ -234,6 +235,7 @@ async def test_topic_churn_leaks_no_tasks_or_sockets(live_node: LiveNode, admin:
     await eventually(lambda: len(list_tasks()) <= before)
 
 
+@pytest.mark.nightly
 async def test_name_takeover_and_namespace_deletion_stop_consumers(
     live_node: LiveNode, admin: Admin, space: str
 ) -> None:
@@ -247,6 +249,7 @@ async def test_name_takeover_and_namespace_deletion_stop_consumers(
     admin.create_namespace(space)  # for the fixture
 
 
+@pytest.mark.nightly
 async def test_dead_letter_topics_are_excluded(live_node: LiveNode, admin: Admin, space: str) -> None:
     topic = make(admin, space, "one")
     await send(live_node, topic, "poison")
@@ -280,6 +283,7 @@ async def test_dead_letter_topics_of_others_must_be_asked_for(live_node, admin, 
         await eventually(lambda: late not in archive.topics and late in handler.topics)
 
 
+@pytest.mark.nightly
 def test_blocking_consumers(live_node: LiveNode, admin: Admin, space: str) -> None:
     one, two = make(admin, space, "one"), make(admin, space, "two")
     asyncio.run(send(live_node, one, "a"))

@@ -61,6 +61,7 @@ class Group:
                 await self.grew.wait()
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("per_socket", [receive_queue.SEGMENTS_PER_SOCKET, 1])
 async def test_each_message_goes_to_one_consumer(
@@ -131,6 +132,7 @@ async def test_no_loss_during_disconnects_and_layout_changes(
     assert admin.get_subscription(topic, "tasks")["msgBacklog"] == 0
 
 
+@pytest.mark.nightly
 async def test_new_subscription_reads_sealed_segments(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
@@ -192,7 +194,7 @@ async def test_consumer_fails_over_to_another_node(processes: ProcessFactory) ->
         await group.until(lambda: set(group.numbers) == set(range(80)))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_ack_timeout_does_not_apply_to_prefetched_messages(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -212,7 +214,7 @@ async def test_ack_timeout_does_not_apply_to_prefetched_messages(
             assert {message.deliveries for message in rest} == {1}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_paused_process_discards_expired_messages(live_node: LiveNode, topic: str) -> None:
     def others_take_all() -> None:
         with Producer(live_node.url, topic, live_node.admin_token) as producer:

@@ -34,7 +34,7 @@ with MultiTopicQueueConsumer(url, "public/default", "tasks", token, **options) a
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_only_the_message_that_kills_the_worker_is_dead_lettered(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

@@ -26,6 +26,7 @@ def reject_subscribe(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(QueueSession, "open", open_without_subscribe)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_too_large", [False, True])
 async def test_subscription_is_created_as_by_rest(
     monkeypatch: pytest.MonkeyPatch, is_too_large: bool

@@ -27,7 +27,7 @@ def make_consumer(kind: str, node: LiveNode, topic: str) -> Any:
     return CONSUMERS[kind](node.url, topic, "s", node.admin_token)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", [*CONSUMERS, "checkpoint"])
 async def test_consumer_receives_only_committed_messages_in_order(
     live_node: LiveNode, admin: Admin, kind: str

@@ -72,6 +72,7 @@ def test_consumers_that_share_a_segment_pass_copies_and_continue_after_a_split(
     assert (backlog(admin, topic, "payments"), backlog(admin, topic, "mail")) == (0, 100)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("consumer_class", [StreamConsumer, QueueConsumer])
 def test_transaction_acknowledges_the_messages_around_copies(
     live_node: LiveNode, admin: Admin, topic: str, consumer_class: Any
@@ -92,6 +93,7 @@ def test_transaction_acknowledges_the_messages_around_copies(
         assert backlog(admin, topic, "payments") == 0
 
 
+@pytest.mark.nightly
 def test_copy_that_fails_again_leaves_no_target_on_its_dead_letter_or_resend(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

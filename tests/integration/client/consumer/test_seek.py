@@ -69,6 +69,7 @@ async def test_positions_from_before_seek_acknowledge_nothing(
         await until_backlog(admin, topic, 10)
 
 
+@pytest.mark.nightly
 async def test_seek_forward_skips_unread_messages(live_node: LiveNode, topic: str, admin: Admin) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a") as consumer:
@@ -85,6 +86,7 @@ async def test_seek_forward_skips_unread_messages(live_node: LiveNode, topic: st
         await until_backlog(admin, topic, 0)
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("names", ["a", "ab"])
 async def test_skip_repeats_no_unfinished_message(
     live_node: LiveNode, topic: str, admin: Admin, names: str
@@ -124,6 +126,7 @@ async def test_subscription_deletion_stops_consumer(live_node: LiveNode, topic: 
     assert await asyncio.to_thread(admin.list_subscriptions, topic) == []
 
 
+@pytest.mark.nightly
 async def test_seek_redelivers_to_queue_consumers(
     live_node: LiveNode, topic: str, admin: Admin, worker: ManagedProcess
 ) -> None:
@@ -137,6 +140,7 @@ async def test_seek_redelivers_to_queue_consumers(
     assert sorted(int(each) for each in again) == list(range(30))
 
 
+@pytest.mark.nightly
 async def test_seek_redelivers_to_sharing_consumers_in_order(
     live_node: LiveNode, topic: str, admin: Admin
 ) -> None:

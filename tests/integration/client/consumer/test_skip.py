@@ -52,6 +52,7 @@ async def test_worker_passes_skipped_messages_and_repeats_no_running_one(
     assert admin.get_subscription(topic, "s")["msgBacklog"] == 0
 
 
+@pytest.mark.nightly
 async def test_seek_delivers_a_skipped_message_again(
     live_node: LiveNode, admin: Admin, topic: str, consumer: AsyncStreamConsumer
 ) -> None:

@@ -20,6 +20,7 @@ async def first_value(node: LiveNode, topic: str, start: InitialPosition) -> int
         return int(message.value)
 
 
+@pytest.mark.nightly
 async def test_subscription_starts_at_checkpoint(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 20)
     incarnation = admin.get_positions(topic)["incarnation"]

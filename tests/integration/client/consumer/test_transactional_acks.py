@@ -93,7 +93,7 @@ async def test_batch_loop_commits_each_message_once_across_aborts_and_a_split(
         assert backlog(admin, topic, kind) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_blocking_consumers(live_node: LiveNode, admin: Admin, topic: str) -> None:
     with client.Producer(live_node.url, topic, live_node.admin_token) as producer:
         producer.send("key", b"0")
@@ -137,6 +137,7 @@ async def test_nothing_skips_aborted_input(
             assert backlog(admin, topic, kind) == 7
 
 
+@pytest.mark.nightly
 async def test_abort_halfway_through_a_batch_redelivers_all_of_it(
     live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient
 ) -> None:
@@ -150,7 +151,7 @@ async def test_abort_halfway_through_a_batch_redelivers_all_of_it(
         assert sorted(numbers(await take(consumer, 2))) == [0, 1]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", ORDERED)
 async def test_abort_before_the_acknowledgement_skips_nothing(
     live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient, kind: str
@@ -189,6 +190,7 @@ async def test_abort_before_the_acknowledgement_skips_nothing(
         assert backlog(admin, topic, kind) == 0
 
 
+@pytest.mark.nightly
 def test_blocking_loop_that_acknowledges_last_loses_nothing(live_node: LiveNode, topic: str) -> None:
     with (
         client.Producer(live_node.url, topic, live_node.admin_token) as producer,
@@ -210,6 +212,7 @@ def test_blocking_loop_that_acknowledges_last_loses_nothing(live_node: LiveNode,
         assert numbers(committed) == [0, 1, 2, 3]
 
 
+@pytest.mark.nightly
 async def test_timeout_redelivers_whether_or_not_the_hold_was_stored(
     live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
 ) -> None:
@@ -249,6 +252,7 @@ async def test_next_owner_waits_for_the_outcome(
             assert numbers(await take(new, 2)) == [2, 3]
 
 
+@pytest.mark.nightly
 async def test_individual_acknowledgements_end_independently(
     live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
 ) -> None:
@@ -331,6 +335,7 @@ async def test_node_answers_the_requests_of_a_group_in_order(
         assert codes == [code for _, code in exchanges]
 
 
+@pytest.mark.nightly
 async def test_consumer_learns_of_a_commit_by_another_client(
     live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient
 ) -> None:

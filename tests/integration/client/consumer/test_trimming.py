@@ -84,7 +84,7 @@ def overtake(topic: str, position: int) -> int:
     return get_storage().stats(SegmentKey(record.incarnation, 0)).start_offset
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("more", [0, 1, 5])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_consumer_continues_after_trim_and_split(

@@ -72,6 +72,7 @@ def test_later_acknowledgement_leaves_it_out(acknowledge: Callable[[Any, Any], o
     assert read_remaining() == [b"{", b"["]
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("way", ["message", "transaction"])
 def test_its_own_acknowledgement_covers_no_other_undecodable_message(way: str) -> None:
     with StreamConsumer(topic=TOPIC, subscription="s", serializer=JSON) as consumer:
@@ -81,12 +82,14 @@ def test_its_own_acknowledgement_covers_no_other_undecodable_message(way: str) -
     assert read_remaining() == [b"{"]
 
 
+@pytest.mark.nightly
 def test_multi_topic_consumer_leaves_it_out() -> None:
     with MultiTopicStreamConsumer(namespace="public/default", subscription="s", serializer=JSON) as consumer:
         consumer.acknowledge_cumulative(receive(consumer, 5)[-1])
     assert read_remaining() == [b"{", b"["]
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("worker")
 def test_it_outlasts_a_split(orders: Admin) -> None:
     with StreamConsumer(topic=TOPIC, subscription="s", serializer=JSON) as consumer:

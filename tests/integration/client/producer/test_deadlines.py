@@ -30,6 +30,7 @@ async def test_every_wait_times_out_and_close_reports_the_count(
     assert "has 1 unconfirmed" in caplog.text
 
 
+@pytest.mark.nightly
 async def test_submit_sends_while_the_caller_blocks(live_node: LiveNode, topic: str) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         first = await producer.submit("k", "v")

@@ -53,6 +53,7 @@ def test_every_option_is_covered() -> None:
     assert INVALID_OPTIONS.keys() | INVALID_ARGUMENTS.keys() | {"transaction"} == parameters
 
 
+@pytest.mark.nightly
 async def test_invalid_arguments_are_rejected_before_sending(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

@@ -194,6 +194,7 @@ def _change_layout(admin: Admin, topic: str, turn: int) -> None:
         admin.split(topic, active[-1] if turn % 2 else active[0])
 
 
+@pytest.mark.nightly
 async def test_send_error_updates_layout_without_watch(processes: ProcessFactory, settings: Settings) -> None:
     settings.SCALABLE_PUBSUB_ENABLED = False
     node = processes.node(SCALABLE_WATCH_RESYNC_SECONDS="600")
@@ -266,7 +267,7 @@ async def test_disconnects_cause_no_loss_duplicates_or_reordering(
     assert stored == sent
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_memory_is_bounded_when_node_stalls(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with TcpProxy(live_node.url) as proxy:
         producer = AsyncProducer(
@@ -362,7 +363,7 @@ async def test_close_is_idempotent_and_concurrent(live_node: LiveNode, topic: st
     await never_started.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_cancelled_close_fails_pending_messages_after_its_grace_time(
     live_node: LiveNode, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,5 +1,7 @@
 """Deduplication state belongs to a role."""
 
+import pytest
+
 from scalable.client import Admin, Producer
 from scalable.domain.names import TopicName
 from scalable.services.access import users
@@ -30,6 +32,7 @@ def test_role_cannot_change_the_state_of_another(live_node: LiveNode, admin: Adm
         assert list_state() == [("owner", 1)]
 
 
+@pytest.mark.nightly
 def test_state_is_deleted_with_its_role(live_node: LiveNode, admin: Admin, topic: str) -> None:
     for role in ("stayer", "leaver"):
         with Producer(live_node.url, topic, issue_token(admin, topic, role), name="till") as producer:
@@ -39,6 +42,7 @@ def test_state_is_deleted_with_its_role(live_node: LiveNode, admin: Admin, topic
     assert [state["role"] for state in admin.list_producers(topic)] == ["stayer"]
 
 
+@pytest.mark.nightly
 def test_each_role_inherits_state_without_a_role_once(live_node: LiveNode, admin: Admin, topic: str) -> None:
     def send(role: str, *sequences: int) -> tuple[int, int]:
         with Producer(live_node.url, topic, tokens[role], name="sink") as producer:

@@ -24,7 +24,7 @@ def connected(admin: Admin, topic: str) -> list[str]:
     return [each["producerName"] for each in admin.get_stats(topic)["connectedProducers"]]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_failure_of_one_producer_does_not_disturb_the_others(live_node: LiveNode, admin: Admin) -> None:
     topics = {name: f"public/default/{name}" for name in ("healthy", "revoked", "full", "deleted")}
     for topic in topics.values():

@@ -51,6 +51,7 @@ async def test_stopping_node_records_a_gap_if_its_last_write_fails_or_is_late(
     assert await run_sync(LoadGap.objects.exists) is is_lost
 
 
+@pytest.mark.nightly
 async def test_database_restart_records_a_gap() -> None:
     def end_timeline() -> None:
         with connection.cursor() as cursor:

@@ -1,5 +1,7 @@
 """Load samples are split into messages that fit in a batch."""
 
+import pytest
+
 from scalable.domain.load import MAX_KEY_LENGTH, abbreviate_key
 from scalable.node.sampling import MAX_HOT_KEYS, SamplePublisher, SegmentCounts
 from scalable.wire.load import MAX_SAMPLES, KeyCounts, Sample
@@ -32,6 +34,7 @@ def sample(segment_id: int) -> Sample:
     )
 
 
+@pytest.mark.nightly
 def test_largest_samples_fit_in_batch() -> None:
     feed = SamplePublisher(node_id="n")
     feed.add([sample(COUNT + number) for number in range(MAX_SAMPLES + 1)], at_ms=COUNT, every_ms=COUNT)

@@ -143,7 +143,7 @@ async def test_share_of_a_key_includes_the_messages_without_one(
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_single_keyless_messages_do_not_look_like_a_hot_key(
     live_node: LiveNode, topic: topics.TopicRecord
 ) -> None:

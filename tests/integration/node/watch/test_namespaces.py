@@ -226,6 +226,7 @@ async def greet(session: Session) -> None:
     await session.send(type="websocket.receive", text=encode(WatchTopics()))
 
 
+@pytest.mark.nightly
 async def test_slow_reader_is_closed_without_blocking_others(no_polling: None, settings: Settings) -> None:
     settings.SCALABLE_SOCKET_SEND_SECONDS = NEVER_SECONDS
     settings.SCALABLE_WATCH_QUEUE_FRAMES = 4

@@ -137,7 +137,7 @@ class TokenChains(RuleBasedStateMachine):
         assert [each for each in self.tokens if tokens.find_issued(token=each.value)] == self.valid()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.django_db
 def test_tokens_end_with_their_sources_and_with_nothing_else() -> None:
     for group in GROUPS:

@@ -48,6 +48,7 @@ def backdate(topic: TopicRecord, seconds: float) -> None:
     topics.update(last_split_at=F("last_split_at") - by, last_merge_at=F("last_merge_at") - by)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("pruned_ids", [(), (0, 1), (0, 1, 2)], ids=["nothing", "grandparents", "all"])
 def test_reverted_merge_is_detected_after_pruning(pruned_ids: tuple[int, ...]) -> None:
     topic = reverted_merge()

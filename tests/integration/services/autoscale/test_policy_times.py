@@ -69,6 +69,7 @@ def test_duration_is_either_rejected_or_usable(field: str) -> None:
         assert (preview_decision(name=suspect.name)[0].rule == "POLICY_INVALID") is is_invalid
 
 
+@pytest.mark.nightly
 def test_sampling_clamps_extreme_durations() -> None:
     healthy, created = make_topic("well"), {}
     for field in DURATION_FIELDS:

@@ -58,6 +58,7 @@ def stop_reporter() -> None:
     LoadWatermark.objects.update(watermark=timezone.now() - timedelta(hours=1))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "overload",
     [
@@ -109,6 +110,7 @@ def test_short_ticks_share_their_actions_between_overload_and_planned_work(
     assert all(len(operations(topic)) == 1 for topic in (*hot, *planned))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("tick_seconds", "planned_count"), [(0.1, 1), (1, 2), (2, 4)])
 def test_only_planned_actions_are_paced(
     settings: Any, monkeypatch: pytest.MonkeyPatch, tick_seconds: float, planned_count: int

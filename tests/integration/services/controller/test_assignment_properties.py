@@ -97,6 +97,7 @@ class Simulation:
             self.former[key] = owned.generation
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_random_steps_keep_one_owner_per_segment(seed: int) -> None:

@@ -157,6 +157,7 @@ def test_merge_of_segments_with_different_owners_leaves_each_one_range() -> None
     assert sorted(group.range_owners().values()) == list("abcd")
 
 
+@pytest.mark.nightly
 def test_backlog_stays_shared_across_splits_and_merges() -> None:
     group = Application("a")
     for _ in range(6):
@@ -237,6 +238,7 @@ def test_backlog_moves_keys_only_after_a_pause() -> None:
     assert group.locate() != before
 
 
+@pytest.mark.nightly
 def test_slight_overload_is_settled_for_good() -> None:
     group = Application("a", "b")
     group.run(1)
@@ -266,6 +268,7 @@ def test_idle_subscription_is_not_read_until_it_has_a_backlog() -> None:
     assert len(group.ranges) > 2
 
 
+@pytest.mark.nightly
 def test_hot_key_is_isolated_once_and_delays_no_other() -> None:
     group = Application("a", "b", "c")
     group.publish([each for key in KEYS * 2 for each in (key, *["hot"] * 10)])
@@ -408,6 +411,7 @@ def test_database_rejects_ranges_with_a_gap() -> None:
         connection.check_constraints()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("is_due", "is_in_parent"), [(True, False), (True, True), (False, False)])
 def test_pending_backlog_is_shared_if_it_is_due(is_due: bool, is_in_parent: bool) -> None:
     group = Application("a", "b")

@@ -178,7 +178,7 @@ def test_idle_topic_needs_no_history() -> None:
     assert (decision.kind, guards) == ("MERGE", {})
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_batch_read_matches_individual_reads(newest_ms: int) -> None:
     """The history length and row count of other topics in the batch must not matter."""
     records = [

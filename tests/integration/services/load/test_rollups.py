@@ -86,6 +86,7 @@ def test_active_time_ends_at_the_seal(
     assert found == duration_ms
 
 
+@pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     ("burst", "over_ms"),

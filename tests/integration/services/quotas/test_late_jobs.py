@@ -133,7 +133,7 @@ def kept(topic: TopicRecord) -> TopicRecord:
     return topic
 
 
-@pytest.mark.sweep
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("quota", "action", "retention_seconds", "delayed"),
     [

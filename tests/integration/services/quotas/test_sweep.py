@@ -156,6 +156,7 @@ def test_message_expires_when_its_transaction_ends(topic: TopicRecord) -> None:
 # Sizes
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("field", ["storageBytes", "backlogBytes"])
 def test_write_that_fills_several_segments_is_evicted(topic: TopicRecord, field: str) -> None:
     subscribe(topic)
@@ -166,6 +167,7 @@ def test_write_that_fills_several_segments_is_evicted(topic: TopicRecord, field:
     assert_deletes_after(partial(store, topic, 2, segment_id=1), topic)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", KINDS)
 def test_changed_action_drops_the_backlog(topic: TopicRecord, kind: str) -> None:
     subscribe(topic, **KINDS[kind])
@@ -174,6 +176,7 @@ def test_changed_action_drops_the_backlog(topic: TopicRecord, kind: str) -> None
     assert_deletes_after(partial(limit, NAMESPACE_QUOTA, action="drop_oldest"), topic)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("method", "path"),
     [("POST", "s/seek?timestamp=0"), ("POST", "s/undo"), ("PUT", "new?initialPosition=earliest")],
@@ -194,6 +197,7 @@ def test_oldest_unfinished_jobs_count_as_backlog(topic: TopicRecord) -> None:
     assert_deletes_after(partial(limit, backlogBytes=3 * BATCH_BYTES, action="drop_oldest"), topic)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("path", "field"),
     [(QUOTA, "storageBytes"), (NAMESPACE_QUOTA, "totalStorageBytes"), (TENANT_LIMITS, "storageBytes")],

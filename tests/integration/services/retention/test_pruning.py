@@ -402,7 +402,7 @@ def history_limit(monkeypatch: pytest.MonkeyPatch) -> int:
     return 10
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_repeated_layout_changes_keep_state_bounded(history_limit: int) -> None:
     topic = make_topic("restless", segments=1)
     for _ in range(30):

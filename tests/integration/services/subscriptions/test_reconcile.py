@@ -33,6 +33,7 @@ def owners(subscription_id: int) -> dict[KeyRange, str]:
     return {key: known.owner for key, known in owned.items() if known.owner is not None}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("batch_size", [1, 2, 200])
 def test_result_is_independent_of_batch_size(monkeypatch: pytest.MonkeyPatch, batch_size: int) -> None:
     monkeypatch.setattr(reconcile, "RECONCILE_BATCH_SIZE", batch_size)

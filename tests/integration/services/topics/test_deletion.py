@@ -400,7 +400,7 @@ def delete_completely() -> None:
             pass
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_namespace_deletion_with_concurrent_writes_and_creates() -> None:
     before = counts()
     create(count=200)

@@ -41,7 +41,7 @@ def read(incarnation: int, known: Topology | None = None, *, detail: bool = Fals
     return state
 
 
-@pytest.mark.sweep
+@pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", range(4))
 def test_incremental_read_matches_full_read(seed: int) -> None:

@@ -148,6 +148,7 @@ def test_every_append_path_and_a_lost_payload(start_node: StartNode) -> None:
         assert receive(stream, len(expected) - 1) == [expected[0], *expected[2:]]
 
 
+@pytest.mark.nightly
 def test_classic_client_writes_and_reads_across_a_split(start_node: StartNode) -> None:
     from tests.support import classic  # needs pulsar-client
 
@@ -237,6 +238,7 @@ async def test_hanging_broker_holds_no_thread_connection_or_delivery_attempt(
                 assert message.deliveries == 1
 
 
+@pytest.mark.nightly
 async def test_producer_retries_in_order_while_the_broker_is_down(
     start_node: StartNode, pulsar_cluster: PulsarCluster
 ) -> None:
@@ -326,6 +328,7 @@ def find_problems(admin: Admin, kind: ProblemKind) -> list[Any]:
     return admin.get_diagnosis(topic=TOPIC, kind=kind)["problems"]
 
 
+@pytest.mark.nightly
 def test_loss_is_reported_and_ends_with_a_skip(
     start_node: StartNode,
     pulsar_cluster: PulsarCluster,

@@ -75,6 +75,7 @@ def delete_hold(admin: PulsarAdmin, path: str) -> None:
     admin.request("DELETE", f"{path}/subscription/hold")
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("mistake", [clear_hold, delete_hold])
 @pytest.mark.parametrize("is_existing", [False, True])
 def test_hold_is_not_needed_and_is_repaired(
@@ -145,6 +146,7 @@ def test_floor_that_an_older_sweep_applied_frees_its_space(key: SegmentKey, admi
     assert read_from_broker(key) == [1]
 
 
+@pytest.mark.nightly
 def test_sweep_can_die_at_each_step_of_freeing_space(
     key: SegmentKey, admin: PulsarAdmin, settings: Any
 ) -> None:
@@ -185,6 +187,7 @@ def test_sweep_can_die_at_each_step_of_freeing_space(
     assert was_lifted
 
 
+@pytest.mark.nightly
 def test_hold_alone_protects_without_topic_level_policies(
     key: SegmentKey, admin: PulsarAdmin, settings: Any
 ) -> None:

@@ -60,6 +60,7 @@ def test_seal_rejects_the_commit_but_leaves_the_pulsar_topic_open(key: SegmentKe
     assert read_from_broker(key) == [0]
 
 
+@pytest.mark.nightly
 def test_first_small_and_oversized_batches_stay_inline(key: SegmentKey, settings: Any) -> None:
     commit(payloads.upload(request(key, batch(0, 1))))
     upload(key, 0)
@@ -76,6 +77,7 @@ def test_first_small_and_oversized_batches_stay_inline(key: SegmentKey, settings
         execute("UPDATE segment_batch SET payload = NULL")
 
 
+@pytest.mark.nightly
 def test_namespace_keeps_every_entry(
     key: SegmentKey, admin: PulsarAdmin, pulsar_namespace: str, settings: Any
 ) -> None:
@@ -118,6 +120,7 @@ def test_reads_use_the_cache_then_a_reader_or_the_admin_api(key: SegmentKey) -> 
     assert reads()[2] == single + 1
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("damage", "problem"),
     [("checksum = checksum # 1", "wrong checksum"), ("ledger_id = ledger_id - 1", "is missing")],
@@ -201,6 +204,7 @@ def test_space_is_freed_only_after_the_backup_window(
     assert not catalog.has_topics()
 
 
+@pytest.mark.nightly
 def test_topic_that_a_restored_database_lacks_is_replaced_and_swept(
     key: SegmentKey, admin: PulsarAdmin, settings: Any
 ) -> None:

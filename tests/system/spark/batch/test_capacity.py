@@ -45,6 +45,7 @@ def report(session: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> C
     return read_capacity_report(daily_report.report(session, options)["capacity"])
 
 
+@pytest.mark.nightly
 def test_missing_and_corrupt_days_are_unknown(report: CapacityReport) -> None:
     known = [days_before(age) for age in range(27, -1, -1) if age not in {MISSING_AGE, CORRUPT_AGE}]
     assert [recorded.day for recorded in report.days] == known

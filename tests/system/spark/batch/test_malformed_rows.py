@@ -46,6 +46,7 @@ def valid_rows(topic: str = "public/default/sound") -> list[Row]:
     return [*rows, minute(topic, 1, 4, 20.0, **unknown), minute(topic, 2, 5, 1.0, observed_ms=1, **keys)]
 
 
+@pytest.mark.nightly
 def test_invalid_rows_are_dropped(session: SparkSession, tmp_path: Path) -> None:
     invalid = [
         minute(f"public/default/{number}", 0, 1, 5.0, **fields)
@@ -62,6 +63,7 @@ def test_invalid_rows_are_dropped(session: SparkSession, tmp_path: Path) -> None
     assert len(found) == len(valid_rows()) + sum(case.endswith(" part") for case in INVALID)
 
 
+@pytest.mark.nightly
 def test_compaction_keeps_valid_rows(session: SparkSession, tmp_path: Path) -> None:
     """An invalid row must not win deduplication, because the file with the valid row is deleted."""
     invalid = [minute("public/default/sound", 0, 1, 5.0, **fields) for fields in INVALID.values()]

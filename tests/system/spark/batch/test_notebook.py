@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.spark, pytest.mark.slow]
 ORDERS, CLICKS = "acme/shop/orders", "acme/shop/clicks"
 
 
+@pytest.mark.nightly
 def test_notebook_example_gives_the_totals_of_the_report(session: SparkSession, tmp_path: Path) -> None:
     steady = [minute(ORDERS, 0, 0, 100.0), minute(ORDERS, 1, 0, 50.0), minute(CLICKS, 0, 0, 7.0)]
     # A restarted reporter wrote one minute again, and completed another.

@@ -97,6 +97,7 @@ def b(live_node: LiveNode) -> TopicRecord:
     return make_topic("b", segments=1)
 
 
+@pytest.mark.nightly
 def test_times_select_messages_across_a_split(source: Source, a: TopicRecord) -> None:
     times = [append(a, 0), append(a, 1)]
     drive(request(OperationKind.SPLIT, a))
@@ -124,6 +125,7 @@ def test_offsets_are_given_as_in_kafka(source: Source, a: TopicRecord, b: TopicR
             source.batch(topic="a", startingOffsets={"a": {"0": 0, "7": offset}})
 
 
+@pytest.mark.nightly
 def test_stream_and_batch_interpret_checkpoint_alike(source: Source, a: TopicRecord) -> None:
     """A checkpoint that lists a child but not its parent implies that the parent was fully read."""
     append(a, 0, 1)
@@ -207,6 +209,7 @@ def test_trigger_limit_covers_all_topics(source: Source, a: TopicRecord, b: Topi
     assert source.stream({}, subscribe="a,b", maxOffsetsPerTrigger=4) == [[0, 1, 2, 3], [4, 5, 6, 7]]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "batches",
     [
@@ -324,6 +327,7 @@ def test_trigger_crosses_splits_and_keeps_each_key_in_one_task(source: Source) -
     assert max(map(len, limited)) <= 4
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("limit", [{}, {"maxOffsetsPerTrigger": 2}])
 def test_open_transaction_holds_back_other_topics(
     source: Source, a: TopicRecord, b: TopicRecord, limit: dict[str, int]

@@ -1,5 +1,6 @@
 """The Arrow columns equal what the SDK decodes from the same batches."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -36,6 +37,7 @@ def batches(draw: st.DrawFn) -> bytes:
     )
 
 
+@pytest.mark.nightly
 @given(st.lists(batches(), max_size=4), st.integers(0, 6), st.integers(7, 25))
 def test_rows_equal_the_decoded_records(encoded: list[bytes], first: int, end: int) -> None:
     stored = [(6 * index, data) for index, data in enumerate(encoded)]

@@ -101,6 +101,7 @@ def segment_ends(topic: TopicRecord) -> dict[str, int]:
     return {str(key.segment_id): get_storage().stats(key).end_offset for key in keys}
 
 
+@pytest.mark.nightly
 def test_all_message_fields_are_written(
     session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
@@ -122,6 +123,7 @@ def test_all_message_fields_are_written(
     assert len(found) == 4
 
 
+@pytest.mark.nightly
 def test_rows_without_a_key_are_deduplicated(
     session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
@@ -136,6 +138,7 @@ def test_rows_without_a_key_are_deduplicated(
     assert len(read(live_node, target)) == 80
 
 
+@pytest.mark.nightly
 def test_failed_batch_resumes_with_other_shuffle_settings(
     session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
@@ -154,6 +157,7 @@ def test_failed_batch_resumes_with_other_shuffle_settings(
     assert group_by_key(read(live_node, target)) == expected(400)
 
 
+@pytest.mark.nightly
 def test_changed_partitioning_is_rejected(
     session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
@@ -173,6 +177,7 @@ def test_changed_partitioning_is_rejected(
         by_key(frame.withColumn("event_time", sf.current_timestamp()), parts=2)
 
 
+@pytest.mark.nightly
 def test_rows_with_an_event_time_are_stored_in_time_order(
     session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
@@ -222,6 +227,7 @@ def test_replayed_epoch_is_deduplicated(
     assert group_by_key(read(live_node, target)) == expected(120)
 
 
+@pytest.mark.nightly
 def test_transactional_stream_and_batches_commit_once(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
@@ -268,6 +274,7 @@ def copy(
     writer.start().awaitTermination()
 
 
+@pytest.mark.nightly
 def test_queries_with_same_producer_are_independent(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
@@ -280,6 +287,7 @@ def test_queries_with_same_producer_are_independent(
     assert group_by_key(read(live_node, target)) == expected(90)
 
 
+@pytest.mark.nightly
 def test_stale_checkpoint_is_rejected(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
@@ -294,6 +302,7 @@ def test_stale_checkpoint_is_rejected(
     assert group_by_key(read(live_node, target)) == expected(120)
 
 
+@pytest.mark.nightly
 def test_missing_task_properties_fail_write(
     session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:

@@ -17,6 +17,7 @@ from tools.sandbox import token
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly
 def test_rows_of_several_topics_keep_their_schemas(
     live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

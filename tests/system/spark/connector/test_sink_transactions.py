@@ -120,6 +120,7 @@ def test_epoch_that_spans_two_attempts_is_not_committed(query: Query) -> None:
     assert (query.visible(), query.admin.list_transactions(state="OPEN")) == ("", [])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("transactional", ["true", "false"])
 def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transactional: str) -> None:
     def write(keys: str, **options: str) -> None:
@@ -138,6 +139,7 @@ def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transact
     assert query.visible() == "abcd"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("transactional", "stored"), [("true", "abz"), ("false", "abcdz")])
 def test_foreach_batch_gets_past_a_replay_that_differs(
     query: Query, caplog: pytest.LogCaptureFixture, transactional: str, stored: str
@@ -167,6 +169,7 @@ def test_foreach_batch_does_not_skip_another_write_as_a_replay(query: Query) -> 
     assert query.visible() == "abx"
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("winning_part", [0, 1])
 @pytest.mark.parametrize("epoch", [0, None], ids=["foreach_batch", "batch"])
 def test_write_that_lost_its_epoch_to_another_is_not_a_replay(
@@ -183,6 +186,7 @@ def test_write_that_lost_its_epoch_to_another_is_not_a_replay(
     assert query.visible() == "x"
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("is_stream", [True, False])
 def test_rows_of_an_earlier_epoch_are_not_a_replay(query: Query, is_stream: bool) -> None:
     def write(epoch: int, part: int, keys: str) -> None:
@@ -197,6 +201,7 @@ def test_rows_of_an_earlier_epoch_are_not_a_replay(query: Query, is_stream: bool
     assert query.visible() == "abx"
 
 
+@pytest.mark.nightly
 def test_aborted_rows_of_a_later_epoch_are_not_a_replay(query: Query) -> None:
     first, later, mistaken = (query.start_batch(epoch=epoch) for epoch in "010")
     first.commit([run_task(first, 0, "a", epoch=None)])
@@ -205,6 +210,7 @@ def test_aborted_rows_of_a_later_epoch_are_not_a_replay(query: Query) -> None:
         mistaken.commit([run_task(mistaken, 0, "b", epoch=None)])
 
 
+@pytest.mark.nightly
 def test_epoch_that_version_0_3_committed_is_replayed_without_duplicates(query: Query) -> None:
     for epoch, keys in enumerate("abc"):  # The job is upgraded, rolled back and upgraded again.
         driver, restarted = (query.start_batch(epoch=str(epoch)) for _ in range(2))
@@ -234,6 +240,7 @@ def test_write_without_transactions_fails_if_another_overtakes_it(query: Query) 
     assert query.visible() == "x"
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("replayed", ["c", "cd", "0ab"])
 def test_stream_without_transactions_loses_no_row_of_a_replay_that_differs(
     query: Query, caplog: pytest.LogCaptureFixture, replayed: str

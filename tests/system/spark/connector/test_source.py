@@ -114,6 +114,7 @@ def test_arrow_schema_matches_declared_schema(session: SparkSession) -> None:
     assert to_arrow_schema(declared, timezone="UTC").equals(ARROW_SCHEMA)
 
 
+@pytest.mark.nightly
 def test_all_message_fields_are_read(stream: Stream, topic: TopicRecord) -> None:
     keyed = [
         Record("N12345", b"\x00\xff", 3, 1_700_000_000_123, {"from": "JFK", "to": "LAX"}),
@@ -161,6 +162,7 @@ def test_children_are_read_after_parents(stream: Stream, topic: TopicRecord) -> 
     assert stream.values() == []
 
 
+@pytest.mark.nightly
 def test_trimmed_and_pruned_messages_are_skipped(stream: Stream, topic: TopicRecord) -> None:
     stream.options |= {"holdRetention": "false", "failOnDataLoss": "false"}
     append(topic, "read 0")
@@ -260,6 +262,7 @@ def test_gaps_are_reported(live_node: LiveNode, topic: TopicRecord) -> None:
         reader.latestOffset(start, ReadAllAvailable())
 
 
+@pytest.mark.nightly
 def test_pruned_descendant_is_reported_without_a_subscription(
     live_node: LiveNode, topic: TopicRecord
 ) -> None:
@@ -277,6 +280,7 @@ def test_pruned_descendant_is_reported_without_a_subscription(
         reader.latestOffset(start, ReadAllAvailable())
 
 
+@pytest.mark.nightly
 def test_new_query_moves_its_subscription_back(live_node: LiveNode, topic: TopicRecord) -> None:
     options = {"url": live_node.url, "topic": topic.name, "token": live_node.admin_token}
     append(topic, "a", "b")
@@ -287,6 +291,7 @@ def test_new_query_moves_its_subscription_back(live_node: LiveNode, topic: Topic
         reader.stop()
 
 
+@pytest.mark.nightly
 def test_second_query_with_the_same_subscription_is_refused(
     session: SparkSession, stream: Stream, topic: TopicRecord, tmp_path: Path
 ) -> None:
@@ -305,6 +310,7 @@ def test_second_query_with_the_same_subscription_is_refused(
     assert stream.values(subscription="job") == ["a", "b"]
 
 
+@pytest.mark.nightly
 def test_watermark_drops_nothing_across_a_split(
     session: SparkSession, stream: Stream, topic: TopicRecord, tmp_path: Path
 ) -> None:
@@ -334,6 +340,7 @@ def test_starting_option(live_node: LiveNode, stream: Stream, topic: TopicRecord
     assert make_reader(stream.options, starting=json.dumps(checkpoint)).initialOffset() == checkpoint
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("incarnation", "positions", "error"),
     [(0, {"0": 3}, InvalidParameter), (1, {"0": 1}, TopicChanged)],
@@ -351,6 +358,7 @@ def test_both_readers_reject_invalid_checkpoint(
         ScalableTopicSource({**raw_options, "starting": starting}).reader(StructType()).partitions()
 
 
+@pytest.mark.nightly
 def test_planned_slice_is_not_read_from_recreated_topic(
     session: SparkSession, stream: Stream, topic: TopicRecord, tmp_path: Path
 ) -> None:
@@ -371,6 +379,7 @@ def test_planned_slice_is_not_read_from_recreated_topic(
     assert stream.rows == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("option", "value", "message"),
     [
@@ -393,6 +402,7 @@ def test_invalid_reader_options_are_rejected(option: str, value: object, message
         make_reader({**options, option: str(value)})
 
 
+@pytest.mark.nightly
 def test_reader_raises_typed_errors(live_node: LiveNode, stream: Stream, topic: TopicRecord) -> None:
     with pytest.raises(TopicNotFound):
         make_reader(stream.options, topic=TopicName("public", "default", "missing, 100 %?")).initialOffset()

@@ -43,6 +43,7 @@ def test_replaced_reporter_changes_neither_checkpoint_nor_loads(live_node: LiveN
     assert list(tmp_path.iterdir()) == [Path(new.location)]
 
 
+@pytest.mark.nightly
 def test_incompatible_checkpoint_is_replaced(live_node: LiveNode, tmp_path: Path) -> None:
     lease = take_lease(live_node)
     (tmp_path / "unrelated").mkdir()

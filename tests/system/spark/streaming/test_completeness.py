@@ -100,6 +100,7 @@ async def test_steady_load_is_unaffected_by_other_topics(interval: int, window: 
     assert sum(update.sample_faults["late"] for update in pipeline.updates) == 0
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
 @pytest.mark.slow
 async def test_all_messages_reach_the_history(interval: int, window: int) -> None:

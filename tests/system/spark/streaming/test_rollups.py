@@ -109,7 +109,7 @@ def test_keys_are_kept_when_message_count_is_zero() -> None:
     assert minute_keys([]) == HotKeys()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(st.lists(st.tuples(st.lists(NAMES, max_size=60), st.integers(1, 50)), max_size=12))
 def test_error_bounds_hold_after_weighting(nodes: list[tuple[list[str], int]]) -> None:
     """Each node samples one in n messages, and the other messages have the same keys."""

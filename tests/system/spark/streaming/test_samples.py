@@ -80,6 +80,7 @@ def message(*samples: dict[str, Any]) -> bytes:
     return json.dumps({**head, "samples": samples}).encode()
 
 
+@pytest.mark.nightly
 def test_invalid_input_affects_nothing_else(session: SparkSession) -> None:
     """Both shards get each header. A sample, or a count for a malformed input, goes to one of them."""
     headers = [RowKind.HEADER] * 2

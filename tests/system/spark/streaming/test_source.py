@@ -94,6 +94,7 @@ def query(
     return query
 
 
+@pytest.mark.nightly
 def test_heartbeats_move_the_watermark_without_a_micro_batch(query: Query) -> None:
     topic = make_topic("idle")
     LoadProgress.objects.create(
@@ -119,6 +120,7 @@ def test_heartbeats_move_the_watermark_without_a_micro_batch(query: Query) -> No
     assert query.publish(SETTLED_MS + 3_000)  # The rate must decay again.
 
 
+@pytest.mark.nightly
 def test_faults_reach_spark(query: Query) -> None:
     query.sequences["a"] += 1
     assert query.publish(SETTLED_MS + 1_000)
@@ -131,6 +133,7 @@ def test_outdated_status_defers_nothing(query: Query) -> None:
     assert query.publish(SETTLED_MS + 1_000)
 
 
+@pytest.mark.nightly
 def test_deferred_heartbeats_are_bounded(query: Query, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [query.publish(SETTLED_MS + step) for step in range(1, 7)] == [False] * 4 + [True, False]
     monkeypatch.setattr(source, "MAX_DEFERRED_SECONDS", 0)
@@ -183,6 +186,7 @@ def test_rates_get_a_backlog_at_once_without_its_old_samples(reporter: Reporter,
     assert [[len(message["samples"]) for message in task] for task in tasks] == [[1, 0, 0, 1]] * 2
 
 
+@pytest.mark.nightly
 def test_minutes_get_a_whole_backlog_in_steps_with_few_tasks(reporter: Reporter) -> None:
     publish_backlog(reporter, hours_ago=[3, 2, 1, 0], quiet_hours=2)
     reader = MinutesReader(read_options(reporter), "spark", None, step_ms=600_000, tasks=1)

@@ -75,7 +75,7 @@ def apply_decision(case: Snapshot, decision: Decision) -> Layout:
     return layout
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(nearly_full_topics())
 def test_combined_merges_respect_policy_limits(case: Snapshot) -> None:
     decision = decide(case, NOW_MS)

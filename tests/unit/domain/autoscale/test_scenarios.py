@@ -32,7 +32,7 @@ def pruned(layout: Layout) -> Layout:
     return layout
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_autoscaler_follows_two_days_of_changing_load() -> None:
     random, scenario = Random(7), Scenario()
     scenario.do_topic(segments="2", maxSegments="16", minSegments="2")

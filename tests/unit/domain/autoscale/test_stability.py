@@ -77,7 +77,7 @@ def next_expiry_ms(decision: Decision) -> int:
     return min((at_ms for at_ms in expiries if at_ms is not None), default=LATEST_MS)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(guarded_topics(), st.floats(0, 1, exclude_max=True))
 def test_no_action_fires_before_next_guard_expiry(case: Snapshot, part: float) -> None:
     at_ms = NOW_MS
@@ -95,7 +95,7 @@ def test_no_action_fires_before_next_guard_expiry(case: Snapshot, part: float) -
     raise AssertionError("the evaluations did not converge")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(guarded_topics())
 def test_action_fires_at_next_eligible_time(case: Snapshot) -> None:
     decision = decide(case, NOW_MS)

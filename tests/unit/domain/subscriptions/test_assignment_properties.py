@@ -298,7 +298,7 @@ STEPS = {"join", "leave", "drop", "reconnect", "expire", "release", "drain", "se
 CHANGES = {"SPLIT", "MERGE", "REBUCKET"}
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 20))]
 )

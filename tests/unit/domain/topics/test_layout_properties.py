@@ -34,7 +34,7 @@ def check_parents_sealed_before_children(layout: Layout) -> None:
             assert parent.segment_id < segment.segment_id
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("seed", range(4))
 def test_long_random_history_preserves_invariants(seed: int) -> None:
     random, layout = Random(seed), Layout.initial(1 + seed, 0)
@@ -81,7 +81,7 @@ def test_splits_and_merges_never_remove_segments(seed: int) -> None:
     assert oldest == {0, 1}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_pruned_layout_size_stays_bounded() -> None:
     layout, sizes = Layout.initial(1, 0), []
     for step in range(5_000):

@@ -40,6 +40,7 @@ async def send_all(peer: Peer, frames: list[Frame]) -> None:
         await peer.send(frame)
 
 
+@pytest.mark.nightly
 async def test_commit_burst_is_confirmed_in_order(live_node: LiveNode, topic: TopicRecord) -> None:
     request_ids = range(1, MAX_WAITING_FRAMES + MORE)
     checkpoint = CheckpointBody(incarnation=topic.incarnation, positions={"0": 0})

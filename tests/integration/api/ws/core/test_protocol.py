@@ -75,7 +75,7 @@ async def read_failure(peer: Peer) -> tuple[str, int]:
     return (await peer.wait_for(ErrorFrame)).code, await peer.close_code()
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("path", ENDPOINTS)
 async def test_invalid_first_frame_closes(live_node: LiveNode, topic: TopicRecord, path: str) -> None:
     cases: list[tuple[str | bytes, str, int]] = [
@@ -96,7 +96,7 @@ async def test_invalid_first_frame_closes(live_node: LiveNode, topic: TopicRecor
                 assert await read_failure(peer) == (code, close_code), sent[:60]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_invalid_frame_after_hello_closes(live_node: LiveNode, topic: TopicRecord) -> None:
     cases: list[tuple[str, str | bytes, str, int]] = [
         (path, sent, code, close_code)
@@ -146,7 +146,7 @@ async def test_invalid_frame_after_hello_closes(live_node: LiveNode, topic: Topi
                 assert await read_failure(peer) == (code, close_code), (path, sent[:60])
 
 
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.nightly
 @pytest.mark.parametrize("path", [*ENDPOINTS, "lookup/public/default/orders", "topics/public/default"])
 async def test_welcome_reports_protocol_node_and_limits(
     processes: ProcessFactory, topic: TopicRecord, path: str

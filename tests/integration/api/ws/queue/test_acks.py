@@ -67,6 +67,7 @@ async def test_ack_backlog_beyond_limit_is_not_lost(
     assert state.position == 2 * MAX_RANGES
 
 
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("what", ["topic", "subscription"])
 async def test_ack_from_before_recreation_is_rejected(live_node: LiveNode, what: str) -> None:
     topic = await run_sync(make_queue)

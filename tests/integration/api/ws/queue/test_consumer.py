@@ -215,6 +215,7 @@ async def test_pending_acks_are_written_before_close(live_node: LiveNode, topic:
         await b.assert_no_delivery()
 
 
+@pytest.mark.nightly
 async def test_append_and_negative_ack_notify_other_nodes(processes: ProcessFactory) -> None:
     quiet = {"SCALABLE_WATCH_RESYNC_SECONDS": "600"}
     near, far = processes.node(**quiet), processes.node(**quiet)
@@ -296,6 +297,7 @@ async def test_delayed_message_does_not_block_others(live_node: LiveNode, topic:
         await a.wait_for(SegmentDone)
 
 
+@pytest.mark.nightly
 async def test_delayed_messages_survive_a_restart(processes: ProcessFactory) -> None:
     first = processes.node()
     topic = await run_sync(make_queue)
@@ -327,7 +329,7 @@ async def test_burst_is_shared_between_consumers(live_node: LiveNode, topic: Top
         assert len({each.offset for taken in found for each in taken}) == 600
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_stalled_consumer_does_not_block_others(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="3")
     topic = await run_sync(make_queue)

@@ -138,6 +138,7 @@ async def kept(live_node: LiveNode, member: StalledPeer) -> list[tuple[int, int]
     return [(each.offset, each.deliveries) for each in taken(member.sent)]
 
 
+@pytest.mark.nightly
 async def test_idle_consumer_reclaims_late_delivery(
     live_node: LiveNode, member: StalledPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ def small_node(processes: ProcessFactory) -> LiveNode:
     return processes.node(SCALABLE_EXECUTOR_THREADS="1")
 
 
+@pytest.mark.nightly
 async def test_all_attached_segments_are_delivered(
     live_node: LiveNode,
 ) -> None:
@@ -59,6 +60,7 @@ async def test_all_attached_segments_are_delivered(
         assert {each.value.decode() for each in await a.take(SEGMENTS)} == second
 
 
+@pytest.mark.nightly
 async def test_disconnect_returns_claims_of_all_segments(small_node: LiveNode) -> None:
     await run_sync(append_everywhere, await run_sync(make_queue, segments=MANY_SEGMENTS), "one")
     async with queue_peer(small_node, "a") as a:

@@ -1,5 +1,7 @@
 """A seek immediately notifies queue consumers on every node."""
 
+import pytest
+
 from scalable.wire.frames import SegmentDone, SegmentReopened
 from tests.support.ws.peers import rest, run_sync
 from tests.support.ws.queue_members import make_queue, offsets, publish, queue_peer, some, split
@@ -8,6 +10,7 @@ from tools.sandbox import ProcessFactory
 SUBSCRIPTION = "public/default/orders/subscriptions/q"
 
 
+@pytest.mark.nightly
 async def test_seek_notifies_other_nodes(processes: ProcessFactory) -> None:
     quiet = {"SCALABLE_WATCH_RESYNC_SECONDS": "600"}
     near, far = processes.node(**quiet), processes.node(**quiet)

@@ -123,6 +123,7 @@ async def test_reattach_restarts_without_detached_frame(live_node: LiveNode, top
         assert await peer.expect(Detached) == Detached(segment_id=0)
 
 
+@pytest.mark.nightly
 async def test_append_notifies_all_nodes(processes: ProcessFactory) -> None:
     quiet = {"SCALABLE_WATCH_RESYNC_SECONDS": "600"}
     near, far = processes.node(**quiet), processes.node(**quiet)
@@ -167,6 +168,7 @@ async def test_children_are_assigned_after_parent_drains(live_node: LiveNode, to
         assert (await peer.wait_for(Delivery)).base_offset == 0
 
 
+@pytest.mark.nightly
 async def test_children_are_assigned_promptly_without_polling(
     processes: ProcessFactory,
 ) -> None:
@@ -243,6 +245,7 @@ async def test_only_owners_read(live_node: LiveNode, topic: TopicRecord) -> None
         await peer.expect(Detached)
 
 
+@pytest.mark.nightly
 async def test_slow_reader_is_disconnected(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="1")
     topic = await run_sync(make_topic, "orders", segments=2)

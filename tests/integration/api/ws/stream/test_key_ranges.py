@@ -102,7 +102,7 @@ async def test_consumer_can_only_acknowledge_its_own_ranges(live_node: LiveNode,
         assert (await peer.expect(Acked)).hashes == moving.hashes
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_no_acknowledged_message_is_repeated_however_scattered(
     live_node: LiveNode, topic: TopicRecord
 ) -> None:
