@@ -43,7 +43,6 @@ async def get_status(client: httpx.AsyncClient, token: str, path: str = "identit
     return (await client.get(f"/admin/v2/{path}", headers={"Authorization": f"Bearer {token}"})).status_code
 
 
-@pytest.mark.nightly
 async def test_token_has_the_permissions_of_its_groups_until_they_are_revoked(
     provider: IdentityProvider,
 ) -> None:

@@ -215,7 +215,6 @@ def test_seek_that_a_move_overtakes_fails(cluster: Cluster) -> None:
         assert client.expect(commands.Error).request_id == 3
 
 
-@pytest.mark.nightly
 def test_only_the_topics_sessions_close_and_receipts_come_first(cluster: Cluster) -> None:
     topic, old, new = cluster
     make_leader(old.url, make_topic("stays", segments=1).name)

@@ -199,7 +199,6 @@ def test_late_acknowledgements_are_fenced_without_notifications(
         assert all(list_sessions(admin, topic, kind)["hung"] != sessions_ms[kind] for kind in KINDS)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("kind", sorted(UNORDERED))
 def test_disconnect_ends_only_one_of_two_namesakes(live_node, admin, command, kind):
     topic = make_topic(segments=1)
@@ -292,7 +291,7 @@ def test_late_transaction_of_a_pulsar_client_cannot_commit(
         assert admin.get_subscription(topic.name, subscription)["msgBacklog"] == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     ("consumer_class", "concurrency"),
     [(AsyncStreamConsumer, 1), (AsyncStreamConsumer, 4), (AsyncQueueConsumer, 1)],

@@ -489,7 +489,6 @@ async def test_abort_disturbs_no_other_key(live_node: LiveNode, admin: Admin, to
     assert backlogs == [4, 3, 2, 1]  # Each commit includes its acknowledgement.
 
 
-@pytest.mark.sweep(rest="nightly")
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["abort", "later abort", "later commit"])
 async def test_transaction_decides_about_the_message_although_the_handler_returns(

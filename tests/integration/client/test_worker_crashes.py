@@ -123,7 +123,6 @@ with contextlib.suppress(HandlerStuck):
     assert dead_letters(admin, topic) == {("hang", "The handler exceeded its time limit of 1 s")}
 
 
-@pytest.mark.nightly
 def test_stuck_thread_ends_a_process_that_carries_on(live_node: LiveNode, topic: str, run: Run) -> None:
     asyncio.run(publish(live_node, topic, [("k", "hang")]))
     code = """

@@ -170,7 +170,6 @@ def survey(rest: Rest) -> tuple[dict[str, int | None], dict[str, Any]]:
     return {row["name"]: row["partitionCount"] for row in rows}, find_problems(rest)
 
 
-@pytest.mark.nightly
 def test_added_partition_is_listed_and_is_critical_once_it_takes_messages(
     rest: Rest, classic: ClassicTopic
 ) -> None:

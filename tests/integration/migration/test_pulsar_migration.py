@@ -139,7 +139,6 @@ def test_dry_run_names_retry_and_dead_letter_topics(rest: Rest, source: Source) 
     finish(rest, source, accept=["unsupported"])
 
 
-@pytest.mark.nightly
 def test_cut_over_waits_until_each_warning_is_resolved_or_accepted(rest: Rest, source: Source) -> None:
     def refusal(**options: Any) -> str:
         response = rest.call("POST", CUT_OVER, {"terminateSource": source.name, **options}).json()
@@ -305,7 +304,6 @@ def test_cut_over_survives_a_crash_an_outage_and_a_late_message(rest: Rest, sour
     assert sorted(stored_numbers()) == list(range(11))
 
 
-@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(
     "damage",
     ["DELETE FROM segment_batch", "UPDATE segment_batch SET payload = set_byte(payload, 0, 0)"],

@@ -544,7 +544,6 @@ def test_message_with_an_incompatible_schema_is_parked(admin: Admin) -> None:
     assert {each["key"]: each["schemaVersion"] for each in stored} == {"a": 0, "c": 1}
 
 
-@pytest.mark.nightly
 def test_bytes_that_need_a_schema_version_are_parked(admin: Admin) -> None:
     for definition in BILLS[:2]:
         admin.register_schema("orders", "AVRO", definition)
@@ -632,7 +631,6 @@ def test_silent_server_pauses_the_topic_and_is_no_interrupt(monkeypatch: pytest.
     assert published() == ["0", "1"]
 
 
-@pytest.mark.nightly
 def test_relay_leaves_a_former_primary_that_shows_no_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """The relay's first session is read-only, and a temporary table hides the messages from it."""
     is_demoted = threading.Event()

@@ -335,7 +335,6 @@ def test_producer_cannot_forge_or_block_an_origin_stream(east: Site, west: Site,
     assert [batch.origin for batch in west.batches()] == [origin, None, origin]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("limit", ["SCALABLE_MAX_MESSAGE_BYTES", "SCALABLE_MAX_FRAME_BYTES"])
 def test_rejected_message_stops_only_its_stream_until_an_operator_acts(
     east: Site, west: Site, limit: str
@@ -388,7 +387,6 @@ def test_corrupt_batch_can_be_skipped(east: Site, west: Site, link: Link, for_al
     assert link.row.state == "replicating"
 
 
-@pytest.mark.nightly
 def test_url_that_leads_to_another_installation_stops_the_link(
     sites: Sites, east: Site, west: Site, link: Link
 ) -> None:

@@ -64,7 +64,7 @@ def waiting(admin: Admin, subscription: str) -> list[Any]:
     return sorted(message["key"] or "" for message in admin.peek(TOPIC, subscription, count=100))
 
 
-@pytest.mark.nightly
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("is_replicated_first", [True, False])
 def test_redrive_ends_the_problem_on_both_sides_and_repeats_nothing(
     east: Site, west: Site, admins: tuple[Admin, Admin], is_replicated_first: bool

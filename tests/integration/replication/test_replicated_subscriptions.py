@@ -762,7 +762,6 @@ def test_another_role_cannot_acknowledge_messages(east: Site, west: Site, link: 
     assert (unacknowledged(west), backlog(east)) == (by_key(sent), 20)
 
 
-@pytest.mark.nightly
 def test_checkpoint_moves_there_and_back(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:

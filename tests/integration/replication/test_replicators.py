@@ -31,7 +31,7 @@ def test_links_are_shared_evenly_and_then_stay(east: Site, west: Site) -> None:
         assert "replicator b (unknown version)" in list_incompatible_processes()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_replicator_takes_over_from_a_paused_or_killed_one(east: Site, west: Site) -> None:
     settings = {"SCALABLE_REPLICATION_LEASE_SECONDS": "1", "SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS": "2000"}
     first = east.processes.replicator(**settings)

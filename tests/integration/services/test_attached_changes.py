@@ -243,7 +243,6 @@ def test_message_goes_to_the_segment_of_its_key_before_the_next_poll(rest: Rest,
     assert orders.backlogs() == {"billing": 6}
 
 
-@pytest.mark.nightly
 def test_backlog_quota_refuses_a_message_and_makes_a_replay_harmful(rest: Rest, orders: Orders) -> None:
     orders.send(1)
     quota = {"limitSize": 1, "limitTime": -1, "policy": "producer_exception"}
@@ -262,7 +261,6 @@ def test_backlog_quota_refuses_a_message_and_makes_a_replay_harmful(rest: Rest, 
     assert orders.backlogs() == {"billing": 1, "audit": 1}
 
 
-@pytest.mark.nightly
 def test_new_subscription_starts_where_it_is_asked_to_even_in_sealed_segments(
     rest: Rest, orders: Orders
 ) -> None:
@@ -284,7 +282,6 @@ def test_new_subscription_starts_where_it_is_asked_to_even_in_sealed_segments(
         assert rest.error("PUT", f"{path}/other?{option}") == (400, "invalid_parameter")
 
 
-@pytest.mark.nightly
 def test_rewind_and_clearing_across_a_split(rest: Rest, orders: Orders) -> None:
     after_two_ms = orders.send(2)
     orders.send(3)

@@ -62,7 +62,6 @@ def manage(environment: Mapping[str, str], *arguments: str) -> subprocess.Comple
     )
 
 
-@pytest.mark.nightly
 @pytest.mark.expected_errors(PAUSED_CLIENT)
 def test_messages_flow_across_a_split_and_lock_waits_time_out(
     processes: ProcessFactory, start_pooler: StartPooler

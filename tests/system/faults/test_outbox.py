@@ -18,7 +18,7 @@ from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 APPLICATION = (sys.executable, "-m", "tests.support.outbox_app")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.expected_errors("unconfirmed messages")  # A relay closes its producer after a takeover.
 def test_each_committed_message_arrives_once_and_in_order(
     empty_database_url: str, processes: ProcessFactory

@@ -229,7 +229,6 @@ async def close(client: Any) -> None:
         await client.close()
 
 
-@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize(("method", "restart_node"), [("dump", False), ("files", True), ("replica", False)])
 async def test_clients_report_a_rollback(
     database: Database, node: LiveNode, method: str, restart_node: bool

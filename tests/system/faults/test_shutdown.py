@@ -16,7 +16,6 @@ DELAY_SECONDS = 3.5
 """Longer than the server waits for requests."""
 
 
-@pytest.mark.nightly
 def test_slow_shutdown_returns_claims_and_logs_no_error(
     processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:

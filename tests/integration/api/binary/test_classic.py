@@ -205,7 +205,6 @@ def test_ids_that_would_skip_or_repeat_are_refused(
         assert "Go client" in client.request(command, commands.Error).message
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("has_expired", [False, True])
 def test_sought_position_serves_its_reader_once_on_any_connection(
     live_node: LiveNode, client: RawClient, topic: TopicRecord, has_expired: bool

@@ -221,7 +221,6 @@ def test_consumers_share_the_messages(client: Any, admin: Admin, topic: TopicRec
     wait_until_drained(admin, topic)
 
 
-@pytest.mark.nightly
 def test_reader_is_refused_the_id_of_a_remainder(client: Any, admin: Admin) -> None:
     topic = make_topic(segments=1)
     admin.create_subscription(topic.name, "s", replicated=True)
@@ -400,7 +399,7 @@ def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> Non
             take_from_all([consumer], 100)
 
 
-@pytest.mark.nightly
+@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
 def test_skip_repeats_no_unacknowledged_message(client: Any, admin: Admin, kind: Any) -> None:
     topic = make_topic(segments=1)

@@ -377,7 +377,6 @@ def test_disconnected_group_members_lose_their_segments_after_the_grace_period(
     assert client.wait_for_segments(3) == [0, 1, 2]
 
 
-@pytest.mark.nightly
 def test_handover_waits_for_a_segment_consumer_on_another_node(processes: ProcessFactory) -> None:
     leader, other = (processes.node(SCALABLE_NODE_TIMEOUT_SECONDS="600") for _ in range(2))
     topic = make_topic("orders", segments=2)

@@ -125,7 +125,6 @@ def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node
         wait_until(lambda: len(list_members(node, topic)) == 2, "the return of the first consumer")
 
 
-@pytest.mark.nightly
 def test_v5_consumer_whose_last_acknowledgement_was_lost_gets_one_entry_again(live_node: LiveNode) -> None:
     topic = make_stream(1)
     publish(topic, 1)

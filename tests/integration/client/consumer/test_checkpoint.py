@@ -201,7 +201,6 @@ async def test_closing_from_another_task_skips_no_unfinished_message(
         assert await values(successor, 1) == [resumes_at]
 
 
-@pytest.mark.nightly
 async def test_segment_pruned_while_reading_is_reported_as_skipped(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
@@ -257,7 +256,6 @@ async def test_finished_segment_stays_finished_after_leader_failover(
         assert sum((await consumer.commit(saved)).positions.values()) == 20
 
 
-@pytest.mark.nightly
 async def test_expired_member_resumes_from_its_own_position(processes: ProcessFactory) -> None:
     topic = "topic://public/default/given-up"
     async with TcpProxy() as proxy:

@@ -133,7 +133,6 @@ async def test_group_does_not_pass_messages_that_were_deleted_after_its_commit(l
         await consumer.close()
 
 
-@pytest.mark.nightly
 async def test_group_learns_of_a_segment_that_was_pruned_while_it_had_no_members(live_node, topic):
     def prune():
         record = get_topic(name=TopicName.parse(topic))

@@ -31,7 +31,7 @@ KINDS: dict[str, Callable[[str, str, str], Any]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.sweep(rest="nightly")
+@pytest.mark.sweep
 async def test_buffer_is_withheld_after_a_takeover(live_node: LiveNode, admin: Admin, kind: str) -> None:
     topic, token = f"cut-off-{kind}", live_node.admin_token
     admin.create_topic(topic, properties={"name": topic})

@@ -116,7 +116,7 @@ async def test_acks_are_routed_to_their_topic(live_node: LiveNode, admin: Admin,
             await workers.receive(timeout_seconds=0.5)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 async def test_cumulative_ack_spans_topics(live_node: LiveNode, admin: Admin, space: str) -> None:
     topics = [make(admin, space, name) for name in ("one", "two", "three")]
     for topic in topics:
@@ -283,7 +283,6 @@ async def test_dead_letter_topics_of_others_must_be_asked_for(live_node, admin, 
         await eventually(lambda: late not in archive.topics and late in handler.topics)
 
 
-@pytest.mark.nightly
 def test_blocking_consumers(live_node: LiveNode, admin: Admin, space: str) -> None:
     one, two = make(admin, space, "one"), make(admin, space, "two")
     asyncio.run(send(live_node, one, "a"))

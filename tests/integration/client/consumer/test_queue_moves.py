@@ -58,7 +58,6 @@ async def cluster(processes: ProcessFactory) -> AsyncIterator[Cluster]:
         yield Cluster(first, second, admin)
 
 
-@pytest.mark.nightly
 async def test_old_connection_lasts_until_its_messages_are_finished(cluster: Cluster) -> None:
     await fill(cluster.first, TOPIC, 0, 30)
     async with (

@@ -126,7 +126,6 @@ async def test_subscription_deletion_stops_consumer(live_node: LiveNode, topic: 
     assert await asyncio.to_thread(admin.list_subscriptions, topic) == []
 
 
-@pytest.mark.nightly
 async def test_seek_redelivers_to_queue_consumers(
     live_node: LiveNode, topic: str, admin: Admin, worker: ManagedProcess
 ) -> None:

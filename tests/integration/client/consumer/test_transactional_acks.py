@@ -212,7 +212,6 @@ def test_blocking_loop_that_acknowledges_last_loses_nothing(live_node: LiveNode,
         assert numbers(committed) == [0, 1, 2, 3]
 
 
-@pytest.mark.nightly
 async def test_timeout_redelivers_whether_or_not_the_hold_was_stored(
     live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
 ) -> None:
@@ -335,7 +334,6 @@ async def test_node_answers_the_requests_of_a_group_in_order(
         assert codes == [code for _, code in exchanges]
 
 
-@pytest.mark.nightly
 async def test_consumer_learns_of_a_commit_by_another_client(
     live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient
 ) -> None:

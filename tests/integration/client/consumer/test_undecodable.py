@@ -82,7 +82,6 @@ def test_its_own_acknowledgement_covers_no_other_undecodable_message(way: str) -
     assert read_remaining() == [b"{"]
 
 
-@pytest.mark.nightly
 def test_multi_topic_consumer_leaves_it_out() -> None:
     with MultiTopicStreamConsumer(namespace="public/default", subscription="s", serializer=JSON) as consumer:
         consumer.acknowledge_cumulative(receive(consumer, 5)[-1])

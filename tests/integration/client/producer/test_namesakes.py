@@ -22,7 +22,6 @@ def make_producer(live_node: LiveNode, topic: str):
     return make
 
 
-@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("sequence", [3, 7])
 async def test_id_that_a_namesake_has_passed_is_an_error(make_producer, sequence) -> None:
     async with make_producer() as first:
@@ -38,7 +37,6 @@ async def test_id_that_a_namesake_has_passed_is_an_error(make_producer, sequence
         assert not (await first.send("k", b"first", sequence=8)).duplicate
 
 
-@pytest.mark.nightly
 async def test_repeat_is_an_error_while_a_namesake_stays_connected(make_producer, monkeypatch) -> None:
     monkeypatch.setattr(name_guard, "NAMESAKE_WAIT_SECONDS", 0.3)
     async with make_producer() as first:
@@ -75,7 +73,6 @@ async def test_namesake_of_another_role_delays_no_repeat(make_producer, admin: A
                 assert (await producer.send("k", b"", sequence=1)).duplicate is is_repeat
 
 
-@pytest.mark.sweep(rest="nightly")
 @pytest.mark.parametrize("has_namesake", [False, True])
 async def test_retry_is_confirmed_unless_a_namesake_has_passed_it(
     make_producer, live_node: LiveNode, has_namesake

@@ -157,7 +157,6 @@ def test_failed_batch_resumes_with_other_shuffle_settings(
     assert group_by_key(read(live_node, target)) == expected(400)
 
 
-@pytest.mark.nightly
 def test_changed_partitioning_is_rejected(
     session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
@@ -287,7 +286,6 @@ def test_queries_with_same_producer_are_independent(
     assert group_by_key(read(live_node, target)) == expected(90)
 
 
-@pytest.mark.nightly
 def test_stale_checkpoint_is_rejected(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:

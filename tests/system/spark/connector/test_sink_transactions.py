@@ -120,7 +120,6 @@ def test_epoch_that_spans_two_attempts_is_not_committed(query: Query) -> None:
     assert (query.visible(), query.admin.list_transactions(state="OPEN")) == ("", [])
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("transactional", ["true", "false"])
 def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transactional: str) -> None:
     def write(keys: str, **options: str) -> None:

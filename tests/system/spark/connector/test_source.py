@@ -358,7 +358,6 @@ def test_both_readers_reject_invalid_checkpoint(
         ScalableTopicSource({**raw_options, "starting": starting}).reader(StructType()).partitions()
 
 
-@pytest.mark.nightly
 def test_planned_slice_is_not_read_from_recreated_topic(
     session: SparkSession, stream: Stream, topic: TopicRecord, tmp_path: Path
 ) -> None:
