@@ -205,6 +205,7 @@ export function actionForm(action, precondition) {
 
     const step = state.submit();
     if (step === "reload") {
+      clearErrors(); // They say that nothing was changed, but this attempt may succeed.
       render(preview, "Loading preview…");
       loadPreview(state.latestEdit);
     }
