@@ -42,7 +42,7 @@ from tests.support.waiting import wait_until
 from tools.bench.last_release import COMMIT, install_libraries
 from tools.sandbox import ProcessFactory, token
 
-pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.timeout(2_400)]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.timeout(1_500)]
 
 NAMESPACE = "public/default"
 TOPIC = f"{NAMESPACE}/orders"
@@ -53,8 +53,7 @@ DEAD_LETTER_TOPICS = dict(
 )
 RETENTION_SECONDS = 86_400
 TOKEN = token("admin")
-INTERVAL_SECONDS = 3.0
-"""With more traffic, two slow cores have no time left to restart the processes."""
+INTERVAL_SECONDS = 1.0
 REPLICATED_SUBSCRIPTIONS = ("shared", "queue")
 INTERRUPTED_MICRO_BATCH = (
     r"^spark.*(FileFormatWriter: |Aborting task|in thread .stream execution thread"
